@@ -28,12 +28,12 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - faults compat
+          - faults
           - supervised defaults
           - availability maintenance
           - shortages
           - upgrades
-          - etcd-suites snapshots
+          - etcd-suites
           - deploy monitoring etcd-client
           - package library file-systems
           - floors
@@ -47,7 +47,7 @@ jobs:
           - continuity
           - drill
           - manual
-          - conversion oldest-etcd
+          - compat oldest-etcd
           - newest-openraft
           - kubernetes test-packages
           - macos

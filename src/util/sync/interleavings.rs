@@ -8,8 +8,8 @@
 //! ```
 //!
 //! # Caveats
-//! - Threads switch only before taking a lock, at a [`switch`], and when they wait. All threads see the same memory, so checking atomic
-//!   orderings is left to ThreadSanitizer.
+//! - Threads switch only before taking a lock, at a [`switch`], and when they wait. All threads see the same memory, so atomic orderings
+//!   are not checked.
 //! - A thread spins while it waits for a lock, so a deadlock is reported as exceeding the step limit.
 
 use std::cell::RefCell;
