@@ -68,6 +68,8 @@ pub(super) struct LogFindings {
     pub ambiguous_end: bool,
     /// The offset of the ambiguous bytes, if they start with a message header of this segment. In that case the message is damaged or torn.
     pub damaged_end: Option<u64>,
+    /// A cleared segment precedes a used one in the file. sled clears segments only after it has written a [summary](super::summary).
+    pub has_gap: bool,
 }
 
 impl LogFindings {
@@ -99,11 +101,13 @@ fn check_file(file: &File, segment_bytes: usize) -> io::Result<LogFindings> {
     let mut findings = LogFindings::default();
     let mut newest: Option<(i64, u64)> = None;
     let mut early_ends: Vec<EarlyEnd> = Vec::new();
+    let mut has_cleared = false;
     for (segment_offset, segment) in offsets.into_iter().zip(segments) {
         match segment {
-            Segment::Unused => {}
+            Segment::Unused => has_cleared = true,
             Segment::Damaged(what) => findings.report(segment_offset, what),
             Segment::Used { position, early_end } => {
+                findings.has_gap = has_cleared;
                 newest = newest.max(Some((position, segment_offset)));
                 early_ends.extend(early_end.map(|offset| EarlyEnd { position, segment_offset, offset }));
             }

@@ -32,11 +32,11 @@ pub(super) struct RetainedCopy {
 }
 
 impl RetainedCopy {
-    /// Copies a generation if its log may be damaged, or if it is about to lose a [summary](super::summary) that the log may need.
+    /// Copies a generation if its log may be damaged, or if it may be opened without the [summary](super::summary) that it needs.
     ///
     /// # Errors
     /// `Io`.
-    pub fn make_if_suspect(path: &Path, log: &LogFindings, loses_summary: bool) -> Result<Option<RetainedCopy>> {
+    pub fn make_if_suspect(path: &Path, log: &LogFindings, lacks_summary: bool) -> Result<Option<RetainedCopy>> {
         let db = path.join("db");
         // A missing file is reported later, when the database is opened.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
@@ -44,12 +44,12 @@ impl RetainedCopy {
         if let Some((offset, what)) = suspect {
             // A power cut in the middle of a write leaves the same traces, but is not corruption.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");
-        } else if !loses_summary && (!ambiguous_end || meta.len() > COPY_BYTES) {
+        } else if !lacks_summary && (!ambiguous_end || meta.len() > COPY_BYTES) {
             return Ok(None);
         }
         match RetainedCopy::make(path) {
             // If the log only has an ambiguous end, the copy is a precaution, and a full disk must not prevent the start.
-            Err(error) if error.is_disk_full() && suspect.is_none() && !loses_summary => {
+            Err(error) if error.is_disk_full() && suspect.is_none() && !lacks_summary => {
                 tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening the state without a copy");
                 Ok(None)
             }

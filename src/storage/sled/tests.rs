@@ -104,6 +104,8 @@ fn state_survives_restarts_after_its_older_segments_were_cleared() {
     let intact = fs::read(&summary).unwrap();
     fs::write(&summary, &intact[1..]).unwrap();
     assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), Map::new());
+    fs::remove_file(&summary).unwrap();
+    assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), Map::new());
     fs::write(&summary, intact).unwrap();
     assert_eq!(dump(&open()).unwrap(), replay(batches.last()));
 }
