@@ -23,7 +23,7 @@ impl Client {
             Target::InProcess(local) => async { local.upgrade()?.backup().await }.await.map_err(|err| self.backend.member_error(err))?,
             Target::Remote(remote) => Box::pin(remote.backup()).await?,
         };
-        Ok(Backup(Streamed::new(BackupSource { backend: self.backend.clone(), chunks, failure: None })))
+        Ok(Backup(Streamed::new(self.backend.timers().clone(), BackupSource { backend: self.backend.clone(), chunks, failure: None })))
     }
 
     /// Writes a [backup](Self::backup), and returns its size in bytes. The writer is flushed, but not synced to disk. Writing blocks the
@@ -75,10 +75,6 @@ struct BackupSource {
 
 impl ItemSource for BackupSource {
     type Item = Bytes;
-
-    fn backend(&self) -> &ClientBackend {
-        &self.backend
-    }
 
     async fn next_item(&mut self) -> Result<Option<Bytes>> {
         if let Some(err) = &self.failure {

@@ -74,12 +74,12 @@ pub struct Changes<T: 'static>(Streamed<ChangeSource<T>>);
 
 impl<T> Changes<T> {
     pub(super) fn new(
-        backend: ClientBackend,
+        backend: &ClientBackend,
         updates: BoxStream<'static, Result<ListUpdate>>,
         decode: impl Fn(&KeyValue) -> Result<T> + Send + 'static,
     ) -> Self {
         let reflector = Reflector { known: BTreeMap::new(), decode: Box::new(decode) };
-        Changes(Streamed::new(ChangeSource { backend, updates, reflector, has_begun: false }))
+        Changes(Streamed::new(backend.timers().clone(), ChangeSource { updates, reflector, has_begun: false }))
     }
 
     /// Waits for the next batch.
@@ -109,7 +109,6 @@ impl<T> std::fmt::Debug for Changes<T> {
 }
 
 struct ChangeSource<T> {
-    backend: ClientBackend,
     updates: BoxStream<'static, Result<ListUpdate>>,
     reflector: Reflector<T>,
     has_begun: bool,
@@ -117,10 +116,6 @@ struct ChangeSource<T> {
 
 impl<T: 'static> ItemSource for ChangeSource<T> {
     type Item = Vec<Change<T>>;
-
-    fn backend(&self) -> &ClientBackend {
-        &self.backend
-    }
 
     async fn next_item(&mut self) -> Result<Option<Self::Item>> {
         while let Some(update) = self.updates.next().await {

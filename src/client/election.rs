@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::Mutex;
 
-use super::backend::ClientBackend;
 use super::events::{EventKind, WatchEvent, WatchMessage};
 use super::in_flight::InFlight;
 use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
@@ -145,15 +144,8 @@ impl Client {
         let client = self.clone();
         let name = election.into();
         let events = VecDeque::new();
-        Observer(Streamed::new(ObserverState {
-            client,
-            name,
-            read: InFlight::default(),
-            watcher: None,
-            has_leader: false,
-            events,
-            last: None,
-        }))
+        let state = ObserverState { client, name, read: InFlight::default(), watcher: None, has_leader: false, events, last: None };
+        Observer(Streamed::new(self.backend.timers().clone(), state))
     }
 }
 
@@ -198,10 +190,6 @@ impl Observer {
 
 impl ItemSource for ObserverState {
     type Item = KeyValue;
-
-    fn backend(&self) -> &ClientBackend {
-        &self.client.backend
-    }
 
     async fn next_item(&mut self) -> Result<Option<KeyValue>> {
         Ok(Some(self.next_at().await?.0))

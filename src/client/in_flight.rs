@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::RETRY_BACKOFF;
-use super::backend::ClientBackend;
+use super::runtime::Timers;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
@@ -63,16 +63,16 @@ impl ErrorPause {
     }
 
     /// Waits if the last call has failed. Cancel-safe.
-    pub async fn wait(&mut self, backend: &ClientBackend) {
+    pub async fn wait(&mut self, timers: &Timers) {
         if let Some(pause) = self.due {
-            self.sleep.finish(|| sleep(backend.clone(), pause)).await;
+            self.sleep.finish(|| sleep(timers.clone(), pause)).await;
             self.due = None;
         }
     }
 }
 
-async fn sleep(backend: ClientBackend, pause: Duration) {
-    if backend.sleep(pause).await.is_ok() {
+async fn sleep(timers: Timers, pause: Duration) {
+    if timers.sleep(pause).await.is_ok() {
         return;
     }
 

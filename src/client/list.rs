@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::backend::ClientBackend;
 use super::events::{WatchEvent, WatchMessage, decode};
 use super::in_flight::{ErrorPause, InFlight};
 use super::resume::SeenHistory;
@@ -73,7 +72,7 @@ impl Pages {
     /// As [`Client::range`]; `Compacted` if the revision was compacted meanwhile. After an error the next call pauses for up to a
     /// second, and reads the same page.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>> {
-        self.pause.wait(&self.client.backend).await;
+        self.pause.wait(self.client.backend.timers()).await;
         self.read_page().await.inspect_err(|_| self.pause.record_error())
     }
 
@@ -190,7 +189,7 @@ impl Client {
     /// As [`list_then_watch`](Self::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
     /// request's `start_revision` is ignored.
     pub fn list_then_watch_with(&self, request: WatchCreateRequest) -> ListWatch {
-        ListWatch(Streamed::new(ListWatchState::new(self, request)))
+        ListWatch(Streamed::new(self.backend.timers().clone(), ListWatchState::new(self, request)))
     }
 
     /// The updates of [`list_then_watch`](Self::list_then_watch), for a stream that has its own pause after errors.
@@ -283,10 +282,6 @@ impl ListWatch {
 
 impl ItemSource for ListWatchState {
     type Item = ListUpdate;
-
-    fn backend(&self) -> &ClientBackend {
-        &self.client.backend
-    }
 
     async fn next_item(&mut self) -> Result<Option<ListUpdate>> {
         self.next().await.map(Some)

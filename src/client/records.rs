@@ -57,26 +57,20 @@ pub struct Records<T, S = Client> {
 impl Client {
     /// The records under a prefix, such as `volumes/`.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T> {
-        Records {
-            source: self.clone(),
-            namespace: self.namespace.clone(),
-            prefix: prefix.into(),
-            skipped: Arc::default(),
-            value: PhantomData,
-        }
+        Records::new(self.clone(), self.namespace.clone(), prefix.into())
     }
 }
 
 impl Mirror {
     /// The mirrored records under a prefix.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T, Mirror> {
-        Records {
-            source: self.clone(),
-            namespace: self.namespace.clone(),
-            prefix: prefix.into(),
-            skipped: Arc::default(),
-            value: PhantomData,
-        }
+        Records::new(self.clone(), self.namespace.clone(), prefix.into())
+    }
+}
+
+impl<T, S> Records<T, S> {
+    fn new(source: S, namespace: Option<Namespace>, prefix: String) -> Self {
+        Records { source, namespace, prefix, skipped: Arc::default(), value: PhantomData }
     }
 }
 
@@ -117,7 +111,7 @@ impl<T: DeserializeOwned, S> Records<T, S> {
         records.filter_map(|kv| self.decode(kv).inspect_err(warn).ok()).collect()
     }
 
-    fn decode_changes(self, backend: ClientBackend, updates: BoxStream<'static, Result<ListUpdate>>) -> Changes<Record<T>>
+    fn decode_changes(self, backend: &ClientBackend, updates: BoxStream<'static, Result<ListUpdate>>) -> Changes<Record<T>>
     where
         T: 'static,
         S: Send + 'static,
@@ -160,7 +154,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     where
         T: 'static,
     {
-        self.clone().decode_changes(self.source.backend.clone(), self.source.updates(self.prefix.clone().into()))
+        self.clone().decode_changes(&self.source.backend, self.source.updates(self.prefix.clone().into()))
     }
 
     /// Writes a record, and returns the revision.

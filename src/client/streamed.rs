@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use super::backend::ClientBackend;
 use super::in_flight::{ErrorPause, InFlight};
+use super::runtime::Timers;
 use crate::error::{Error, Result};
 
 pub(super) trait ItemSource: Send + 'static {
@@ -12,23 +12,21 @@ pub(super) trait ItemSource: Send + 'static {
 
     /// Must be cancel-safe, and keep its progress when it is cancelled.
     fn next_item(&mut self) -> impl Future<Output = Result<Option<Self::Item>>> + Send;
-
-    /// The backend whose timers measure the pause after an error.
-    fn backend(&self) -> &ClientBackend;
 }
 
 /// A source that pauses after each error.
 struct Paced<S> {
     source: S,
     pause: ErrorPause,
+    /// The timers that measure the pause.
+    timers: Timers,
 }
 
 impl<S: ItemSource> Paced<S> {
     async fn next(&mut self) -> Result<Option<S::Item>> {
         // A source may have its next item, or its end, ready every time.
         tokio::task::coop::consume_budget().await;
-        let backend = self.source.backend();
-        self.pause.wait(backend).await;
+        self.pause.wait(&self.timers).await;
         self.source.next_item().await.inspect_err(|_| self.pause.record_error())
     }
 }
@@ -44,8 +42,8 @@ pub(super) struct Streamed<S: ItemSource> {
 }
 
 impl<S: ItemSource> Streamed<S> {
-    pub fn new(source: S) -> Self {
-        let paced = Arc::new(tokio::sync::Mutex::new(Paced { source, pause: ErrorPause::default() }));
+    pub fn new(timers: Timers, source: S) -> Self {
+        let paced = Arc::new(tokio::sync::Mutex::new(Paced { source, pause: ErrorPause::default(), timers }));
         Streamed { paced, pending: InFlight::default(), waker: None, has_stopped: false }
     }
 

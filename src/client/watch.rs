@@ -338,10 +338,6 @@ async fn replaced(route: &Option<Arc<Route>>) {
 impl ItemSource for Watch {
     type Item = WatchMessage;
 
-    fn backend(&self) -> &ClientBackend {
-        &self.backend
-    }
-
     async fn next_item(&mut self) -> Result<Option<WatchMessage>> {
         let message = self.next().await?;
         Ok(match &self.namespace {
@@ -356,7 +352,7 @@ impl Watcher {
     pub(super) fn new(backend: ClientBackend, namespace: Option<Namespace>, cursor: Cursor) -> Self {
         let mut watch = Watch::new(backend, namespace);
         watch.open(cursor, OwnMember::Allowed);
-        Watcher(Streamed::new(watch))
+        Watcher(Streamed::new(watch.backend.timers().clone(), watch))
     }
 
     /// As [`new`](Self::new), for a watch that a mirror's copy at `revision` serves first.
@@ -369,7 +365,7 @@ impl Watcher {
     ) -> Self {
         let mut watch = Watch::new(backend, namespace);
         watch.set_local(LocalWatch::new(LocalStore::Copy(copy), cursor, revision));
-        Watcher(Streamed::new(watch))
+        Watcher(Streamed::new(watch.backend.timers().clone(), watch))
     }
 
     /// Waits until the watch is created, and returns its first revision. An in-process watch is created immediately; a remote watch of

@@ -40,8 +40,8 @@ impl Mirror {
         Changes::new(self.backend(), self.updates(copied(prefix)), |kv| Ok(kv.clone()))
     }
 
-    pub(in crate::client) fn backend(&self) -> ClientBackend {
-        self.shared.client.backend.clone()
+    pub(in crate::client) fn backend(&self) -> &ClientBackend {
+        &self.shared.client.backend
     }
 
     pub(in crate::client) fn updates(&self, prefix: Bytes) -> BoxStream<'static, Result<ListUpdate>> {
