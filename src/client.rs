@@ -49,7 +49,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 use crate::api::{Api, Credentials};
 use crate::error::Result;
@@ -182,15 +182,10 @@ impl std::fmt::Debug for Client {
 /// assert_eq!(prefix_end(b"\xff\xff"), "\0");
 /// ```
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = BytesMut::from(prefix);
-    while let Some(last) = end.last_mut() {
-        if *last < u8::MAX {
-            *last += 1;
-            return end.freeze();
-        }
-        end.truncate(end.len() - 1);
+    match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
+        None => Bytes::from_static(&[0]),
     }
-    Bytes::from_static(&[0])
 }
 
 /// The revision in the header of a response.
@@ -205,10 +200,7 @@ fn first_key(key: &Bytes) -> Bytes {
 
 /// Returns the smallest key that sorts after `key`.
 fn key_after(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
+    [key, b"\0"].concat().into()
 }
 
 /// The `key` and `range_end` of a request for all keys with this prefix.

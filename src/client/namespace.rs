@@ -9,7 +9,7 @@
 //!                 a/k changed    -> k changed
 //! ```
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::events::{WatchEvent, WatchMessage, decode};
 use super::{LeaseTime, Result, first_key, prefix_end};
@@ -37,10 +37,7 @@ impl Namespace {
     }
 
     pub fn prefixed(&self, key: &[u8]) -> Bytes {
-        let mut whole = BytesMut::with_capacity(self.0.len() + key.len());
-        whole.extend_from_slice(&self.0);
-        whole.extend_from_slice(key);
-        whole.freeze()
+        [&self.0[..], key].concat().into()
     }
 
     /// Converts a key of the namespace `from` to the name of the same key in the namespace `to`.

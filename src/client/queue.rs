@@ -32,7 +32,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::TryFutureExt;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +41,7 @@ use super::events::{EventKind, WatchMessage, decode};
 use super::key_locks::KeyGuard;
 use super::session::Session;
 use super::swap::first_of;
-use super::{Client, Result, prefix_end, revision_of};
+use super::{Client, Result, revision_of};
 use crate::error::{Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -91,22 +91,12 @@ pub(super) struct QueueEntry {
 
 /// The prefix of a queue's keys.
 pub(super) fn queue_prefix(name: &[u8]) -> Bytes {
-    let mut prefix = BytesMut::with_capacity(name.len() + 1);
-    prefix.put_slice(name);
-    prefix.put_u8(b'/');
-    prefix.freeze()
+    [name, b"/"].concat().into()
 }
 
 /// The request for the first key of a queue.
 fn first_in(prefix: &Bytes) -> RangeRequest {
-    RangeRequest {
-        key: prefix.clone(),
-        range_end: prefix_end(prefix),
-        sort_target: SortTarget::Create as i32,
-        sort_order: SortOrder::Ascend as i32,
-        limit: 1,
-        ..RangeRequest::default()
-    }
+    RangeRequest::prefix(prefix).with_sort(SortTarget::Create, SortOrder::Ascend).with_limit(1)
 }
 
 /// The first key of a queue, and the current revision.

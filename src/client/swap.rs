@@ -6,7 +6,6 @@ use super::events::decode;
 use super::{Client, Result, revision_of};
 use crate::error::Error;
 use crate::proto::KeyValue;
-use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 
 /// The outcome of a conditional write.
@@ -48,7 +47,7 @@ impl Client {
     /// As [`put`](Self::put).
     pub async fn create_with(&self, request: PutRequest) -> Result<Swap> {
         let key = request.key.clone();
-        self.swap(key.clone(), Compare::create_revision_is(key, 0), Request::RequestPut(request)).await
+        self.swap(key.clone(), Compare::create_revision_is(key, 0), request.into()).await
     }
 
     /// Puts a key if its `mod_revision` equals the given one; 0 means that the key must not exist.
@@ -87,7 +86,7 @@ impl Client {
     /// As [`put`](Self::put).
     pub async fn compare_and_swap_with(&self, mod_revision: i64, request: PutRequest) -> Result<Swap> {
         let key = request.key.clone();
-        self.swap(key.clone(), Compare::mod_revision_is(key, mod_revision), Request::RequestPut(request)).await
+        self.swap(key.clone(), Compare::mod_revision_is(key, mod_revision), request.into()).await
     }
 
     /// Deletes a key if its `mod_revision` equals the given one.
@@ -97,13 +96,12 @@ impl Client {
     pub async fn compare_and_delete(&self, key: impl Into<Bytes>, mod_revision: i64) -> Result<Swap> {
         let key = key.into();
         let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        self.swap(key.clone(), Compare::mod_revision_is(key, mod_revision), Request::RequestDeleteRange(delete)).await
+        self.swap(key.clone(), Compare::mod_revision_is(key, mod_revision), delete.into()).await
     }
 
-    async fn swap(&self, key: Bytes, condition: Compare, write: Request) -> Result<Swap> {
-        let read = Request::RequestRange(RangeRequest { key, ..RangeRequest::default() });
-        let op = |request| vec![RequestOp { request: Some(request) }];
-        let response = self.txn(TxnRequest { compare: vec![condition], success: op(write), failure: op(read) }).await?;
+    async fn swap(&self, key: Bytes, condition: Compare, write: RequestOp) -> Result<Swap> {
+        let read = RangeRequest { key, ..RangeRequest::default() };
+        let response = self.txn(TxnRequest::new().when(condition).then(write).otherwise(read)).await?;
         if response.succeeded {
             return Ok(Swap::Done { revision: revision_of(&response.header) });
         }

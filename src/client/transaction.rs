@@ -229,10 +229,8 @@ impl Client {
             outcome => return outcome,
         };
 
-        let settled = tokio::select! {
-            settled = self.settle(&id, read_at) => settled,
-            _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
-        };
+        let settle = Box::pin(self.settle(&id, read_at));
+        let settled = self.backend.timers().timeout(Some(SETTLE_TIMEOUT), settle).await.unwrap_or(Err(Error::Timeout));
         // If the outcome cannot be settled, return the commit's original error.
         settled.inspect_err(|err| tracing::debug!(error = %err, "failed to settle the outcome of a transaction")).or(Err(unknown))
     }
@@ -291,10 +289,7 @@ impl Client {
                 None => Ok(None),
             }
         };
-        let found = tokio::select! {
-            found = find => found,
-            _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
-        };
+        let found = self.backend.timers().timeout(Some(SETTLE_TIMEOUT), Box::pin(find)).await.unwrap_or(Err(Error::Timeout));
         match found {
             Ok(Some(revision)) => Ok(revision),
             Ok(None) => Err(ApplyError::NoSpace.into()),

@@ -185,12 +185,8 @@ impl LocalCopy {
         };
 
         // Without a timely answer from the store, the result of the last check applies.
-        let is_refused = !is_store_lost
-            && tokio::select! {
-                biased;
-                is_refused = ask_store => is_refused,
-                _ = shared.client.sleep(CALL_TIMEOUT) => false,
-            };
+        let timers = shared.client.backend.timers();
+        let is_refused = !is_store_lost && timers.timeout(Some(CALL_TIMEOUT), std::pin::pin!(ask_store)).await.unwrap_or(false);
         Some(self.public_revision(shared)).filter(|public| *public > 0 && !is_refused)
     }
 }

@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 use super::REQUEST_RETRY;
 use crate::client::epoch::Epoch;
 use crate::client::key_locks::KeyLocks;
-use crate::client::{Client, revision_of};
+use crate::client::{Client, key_after, revision_of};
 use crate::error::{ErrorKind, Result};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, TxnRequest};
 use crate::util::sync::lock;
@@ -219,7 +219,7 @@ impl Audit {
     /// has read an older version, but a read of a single key may come from the leasing cache of etcd's proxy. So the key is read again as a
     /// range, which bypasses that cache.
     pub async fn check_rollback(&self, key: &Bytes, written: i64) {
-        let only_key = RangeRequest { range_end: [key, &b"\0"[..]].concat().into(), ..RangeRequest::key(key) };
+        let only_key = RangeRequest::range(key, key_after(key));
         let stored = self.client.range(only_key).await.and_then(|response| response.key_values());
         if stored.is_ok_and(|kvs| kvs.iter().any(|kv| kv.mod_revision < written)) {
             self.client.backend.epochs().end(self.epoch, "it has undone a write to a session's key");
