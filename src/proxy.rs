@@ -164,20 +164,11 @@ impl Proxy {
         let closed = metrics.closed_connections();
         let budget = config.budget();
         metrics.set_memory(&budget.memory);
-        let ports = [
-            (
-                listeners,
-                Limits::of_port(Port::Client, &budget, options.clone(), closed.clone()),
-                App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() },
-            ),
-            (
-                monitoring,
-                Limits::of_port(Port::Monitoring, &budget, options, closed),
-                App { grpc: None, http: Some(Arc::new(http())), ..App::default() },
-            ),
-        ];
+        let for_clients = App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() };
+        let for_monitoring = App { grpc: None, http: Some(Arc::new(http())), ..App::default() };
         let mut serving = Vec::new();
-        for (listeners, limits, app) in ports {
+        for (port, listeners, app) in [(Port::Client, listeners, for_clients), (Port::Monitoring, monitoring, for_monitoring)] {
+            let limits = Limits::of_port(port, &budget, options.clone(), closed.clone());
             serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
         }
         Ok(ProxyPorts { serving, stop: proxy.stop.clone() })

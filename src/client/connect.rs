@@ -98,11 +98,7 @@ impl Client {
     /// # }
     /// ```
     pub fn namespaced(&self, prefix: impl Into<Bytes>) -> Client {
-        Client {
-            backend: self.backend.clone(),
-            namespace: Namespace::within(self.namespace.as_ref(), prefix.into()),
-            gate: self.gate.clone(),
-        }
+        Client { namespace: Namespace::within(self.namespace.as_ref(), prefix.into()), ..self.clone() }
     }
 
     /// Returns the endpoint of the current connection, or `None` if the client is in process or is not connected.

@@ -387,7 +387,7 @@ impl RemoteBackend {
             let request = if kind.needs_leader { with_leader(message.clone()) } else { Request::new(message.clone()) };
             let activity = Activity::default();
             let socket = connection.channel.server.socket();
-            let response = send(connection.observed(&activity), request);
+            let response = send(connection.clone().observed(&activity), request);
 
             let outcome = tokio::select! {
                 biased;

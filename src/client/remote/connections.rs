@@ -41,15 +41,9 @@ pub(super) struct MemberConnection {
 }
 
 impl MemberConnection {
-    /// A handle to the same connection that records in `activity` when bytes of its responses arrive.
-    pub fn observed(&self, activity: &Activity) -> MemberConnection {
-        MemberConnection {
-            destination: self.destination.clone(),
-            channel: self.channel.observed(activity),
-            id: self.id,
-            confirmed: self.confirmed.clone(),
-            silent: self.silent.clone(),
-        }
+    /// Makes this handle record in `activity` when bytes of its responses arrive.
+    pub fn observed(self, activity: &Activity) -> MemberConnection {
+        MemberConnection { channel: self.channel.observed(activity), ..self }
     }
 }
 
@@ -63,7 +57,6 @@ pub(super) struct Connections {
     pinned: Option<Destination>,
     state: Mutex<ConnectionState>,
     connector: AuthConnector,
-    connect_timeout: Duration,
 }
 
 #[derive(Default)]
@@ -107,15 +100,7 @@ impl Connections {
         for url in configured.borrow().iter() {
             connector.check(url).map_err(|why| Error::Config(format!("the endpoint {url}: {why}")))?;
         }
-        let state = Mutex::default();
-        Ok(Connections {
-            configured,
-            addresses: AddressBook::default(),
-            pinned: None,
-            state,
-            connector,
-            connect_timeout: options.connect_timeout,
-        })
+        Ok(Connections { configured, addresses: AddressBook::default(), pinned: None, state: Mutex::default(), connector })
     }
 
     /// The connections for a client that is pinned to `destination`. They are separate from these, but use the same certificates and login.
@@ -126,7 +111,6 @@ impl Connections {
             pinned: Some(destination),
             state: Mutex::default(),
             connector: self.connector.clone().limited(tcp_timeout, connect_timeout),
-            connect_timeout,
         }
     }
 
@@ -312,7 +296,7 @@ impl Connections {
     async fn connect(&self, destination: &Destination, timers: &Timers) -> Result<AuthChannel, String> {
         let silent = lock(&self.state).silence_of(destination);
         let connecting = self.connector.connect(&destination.url, self.addresses.order_for(destination));
-        match timers.timeout(Some(self.connect_timeout), silent.run_until_cancelled(connecting)).await {
+        match timers.timeout(Some(self.connector.connect_timeout()), silent.run_until_cancelled(connecting)).await {
             Ok(connected) => connected.unwrap_or_else(|| Err(SILENT.into())),
             Err(Error::Timeout) => Err("connection timed out".into()),
             Err(err) => Err(err.to_string()),

@@ -305,7 +305,7 @@ impl Driver {
     async fn follow(&self, connection: &MemberConnection, token: TokenVersion, token_retries: &mut u32) -> StreamEnd {
         let activity = Activity::default();
         let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
-        let mut client = WatchClient::new(connection.channel.observed(&activity)).max_decoding_message_size(usize::MAX);
+        let mut client = WatchClient::new(connection.channel.clone().observed(&activity)).max_decoding_message_size(usize::MAX);
         let mut request = with_leader(stream::poll_fn(move |cx| queue.poll_recv(cx)));
         // Ask a test server to mark the watches that it cancels on purpose, so that the engine ends them instead of resuming them. A proxy
         // also uses this header to recognise this crate's client.

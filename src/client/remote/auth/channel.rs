@@ -68,9 +68,9 @@ pub(crate) struct AuthChannel {
 }
 
 impl AuthChannel {
-    /// Returns a clone of this channel that records in `activity` when bytes of its responses arrive.
-    pub(in crate::client::remote) fn observed(&self, activity: &Activity) -> AuthChannel {
-        AuthChannel { activity: Some(activity.clone()), ..self.clone() }
+    /// Makes this clone of the channel record in `activity` when bytes of its responses arrive.
+    pub(in crate::client::remote) fn observed(self, activity: &Activity) -> AuthChannel {
+        AuthChannel { activity: Some(activity.clone()), ..self }
     }
 
     /// Makes this clone of the channel send the token of a proxy's caller instead of the client's own.
@@ -119,6 +119,10 @@ impl AuthConnector {
         self.connector.tcp_timeout = tcp_timeout;
         self.connector.connect_timeout = connect_timeout;
         self
+    }
+
+    pub fn connect_timeout(&self) -> Duration {
+        self.connector.connect_timeout
     }
 
     /// As [`ChannelConnector::check`].
