@@ -71,7 +71,7 @@ use clap::ArgMatches;
 use crate::config::tls::is_private_key;
 use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Result};
-use args::{Matched, match_args, required, utf8};
+use args::{Env, Matched, match_args, required, utf8};
 use assignments::{ServerArgs, apply, etcd_variables, flag_of_variable, from_env};
 pub use backup::{BackupCommand, RestoreCommand};
 pub use cluster::{AccessFlags, ClusterSource};
@@ -211,6 +211,7 @@ pub fn parse_invocation(
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Invocation> {
     let args = args.into_iter().map(|arg| utf8(arg, "argument")).collect::<Result<Vec<_>>>()?;
+    let env = &Vec::from_iter(env);
     // The deprecated `experimental-` names of flags are declared to clap only if they occur in `args`.
     let matches = match match_args(commands::tree().args(ServerArgs::deprecated_flags(&args)), &args)? {
         // `quorate -h` gets the short help. If the first argument is a subcommand instead of a flag, `-h` gets clap's help.
@@ -242,11 +243,7 @@ pub fn parse_invocation(
     }))
 }
 
-fn parse_server(
-    matches: &ArgMatches,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-) -> Result<Action> {
+fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<Action> {
     let args = ServerArgs::parse(matches)?;
     if args.wants_version {
         return Ok(Action::Print(commands::version()));
@@ -261,7 +258,7 @@ fn parse_server(
 /// Passing `&mut Err`, the constructor used as a function, therefore stops at the first error.
 fn load_settings(
     args: ServerArgs,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
+    env: &Env,
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,
@@ -286,13 +283,12 @@ fn load_settings(
 /// The first half of [`load_settings`]: stores the values, and checks each one by itself, but does not validate the settings as a whole.
 fn read_settings(
     ServerArgs { assignments, config_file, .. }: ServerArgs,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
+    env: &Env,
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,
     refuse: &mut dyn FnMut(Error) -> Result<()>,
 ) -> Result<()> {
-    let env: Vec<_> = env.into_iter().collect();
     // Warn of variables for the root password or for backups that have no effect, because they are empty or have the wrong prefix.
     notes.extend(env.iter().filter_map(protections::of_variable));
 

@@ -13,6 +13,9 @@ use super::flag::Flag;
 use super::slips;
 use crate::error::{Error, Result};
 
+/// The names and values of the environment variables.
+pub(super) type Env = [(OsString, OsString)];
+
 /// The result of parsing a well-formed command line.
 pub(super) enum Matched {
     Help(String),
@@ -105,6 +108,12 @@ pub(super) fn values<'a>(matches: &'a ArgMatches, name: &str) -> impl Iterator<I
 /// The value of a required operand.
 pub(super) fn required<T: for<'a> From<&'a str>>(matches: &ArgMatches, name: &str) -> T {
     values(matches, name).next().unwrap_or_default().into()
+}
+
+/// The values of `flags` on the command line, with defaults for the others. Fails as [`apply`] does.
+pub(super) fn read_flags<T: Default>(matches: &ArgMatches, flags: &[Flag<T>]) -> Result<T> {
+    let mut settings = T::default();
+    apply(matches, flags, &mut settings).map(|()| settings)
 }
 
 /// Stores in `settings` the value of each of `flags` that is on the command line. Fails for an invalid value, and for an unsupported flag

@@ -4,11 +4,10 @@
 //! stores them, so that a value is parsed by the same code wherever it comes from.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 
 use clap::{Arg, ArgMatches};
 
-use super::args::{given, utf8};
+use super::args::{Env, given, utf8};
 use super::flag::{Flag, FlagEffect};
 use super::settings::ServerSettings;
 use super::{Note, protections, server_flags};
@@ -72,14 +71,14 @@ impl ServerArgs {
 
 /// The variables that begin with `ETCD_` and are not empty, sorted. A variable that sets no flag gets an empty value, because only its name
 /// is needed, for a warning.
-pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BTreeMap<String, String>> {
+pub(super) fn etcd_variables(env: &Env) -> Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for (name, value) in env {
-        let Ok(name) = name.into_string() else { continue };
+        let Some(name) = name.to_str() else { continue };
         // etcd reads ETCD_UNSUPPORTED_ARCH on platforms that it does not support officially; it has no meaning here.
         if name.starts_with("ETCD_") && name != "ETCD_UNSUPPORTED_ARCH" && !value.is_empty() {
-            let value = if flag_of_variable(&name).is_some() { utf8(value, &name)? } else { String::new() };
-            variables.insert(name, value);
+            let value = if flag_of_variable(name).is_some() { utf8(value.clone(), name)? } else { String::new() };
+            variables.insert(name.to_owned(), value);
         }
     }
     Ok(variables)

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use chrono::DateTime;
 use clap::{Arg, ArgMatches, Command};
 
-use super::args::{apply, required, values};
+use super::args::{Env, apply, read_flags, required, values};
 use super::cluster::{self, ClusterSource};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, operand, path, set, text, uint, unsupported, urls};
 use crate::config::value::unquoted;
@@ -297,7 +297,7 @@ fn age(value: &str) -> Parsed<Option<Duration>> {
     parse_duration(value).map(Some)
 }
 
-pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BackupCommand> {
+pub(super) fn parse_backup(matches: &ArgMatches, env: &Env) -> Result<BackupCommand> {
     let (name, matches) = matches.subcommand().unwrap_or(("", matches));
     if name == "key" {
         return Ok(BackupCommand::Key { file: required(matches, "FILE") });
@@ -305,28 +305,22 @@ pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (
 
     let dir = required(matches, "DIR");
     if name == "check" {
-        let mut flags = CheckFlags::default();
-        apply(matches, CHECK_FLAGS, &mut flags)?;
-        let CheckFlags { key_file, max_age, json } = flags;
+        let CheckFlags { key_file, max_age, json } = read_flags(matches, CHECK_FLAGS)?;
         return Ok(BackupCommand::Check { dir, key_file, max_age, json });
     }
     if name == "list" {
-        let mut flags = ListFlags::default();
-        apply(matches, LIST_FLAGS, &mut flags)?;
-        let ListFlags { key_file, no_verify, json } = flags;
+        let ListFlags { key_file, no_verify, json } = read_flags(matches, LIST_FLAGS)?;
         return Ok(match key_file {
             Some(key_file) => BackupCommand::ListEncrypted { dir, key_file, verify: !no_verify, json },
             None => BackupCommand::List { dir, verify: !no_verify, json },
         });
     }
 
-    let mut flags = SaveFlags::default();
-    apply(matches, SAVE_FLAGS, &mut flags)?;
+    let SaveFlags { keep, key_file } = read_flags(matches, SAVE_FLAGS)?;
     // The flag was given, but its empty value has parsed as `None`.
-    if flags.key_file.is_none() && values(matches, "key-file").next().is_some() {
+    if key_file.is_none() && values(matches, "key-file").next().is_some() {
         tracing::warn!("--key-file is empty, so it does not encrypt the backup");
     }
-    let SaveFlags { keep, key_file } = flags;
     Ok(match cluster::parse(matches, env)? {
         ClusterSource::Endpoints { urls, tls } if key_file.is_none() => BackupCommand::Save { dir, endpoints: urls, keep, tls },
         cluster => BackupCommand::SaveFrom { dir, cluster, keep, key_file },

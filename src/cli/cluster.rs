@@ -9,14 +9,12 @@
 //!
 //! Each flag takes precedence over etcdctl's variable of the same name.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches};
 
-use super::args::{apply, utf8};
+use super::args::{Env, read_flags, utf8};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, invalid, path, set, text};
 use crate::config::{TlsFiles, Url, parse_endpoint, parse_endpoints};
 use crate::error::{Error, Result};
@@ -115,32 +113,21 @@ pub(super) fn access_args() -> impl Iterator<Item = Arg> {
     flag::args(ACCESS_FLAGS)
 }
 
-pub(super) fn parse(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<ClusterSource> {
+pub(super) fn parse(matches: &ArgMatches, env: &Env) -> Result<ClusterSource> {
     parse_source(matches, env, None)
 }
 
 /// As [`parse`], for a command with [`access_args`].
-pub(super) fn parse_with_access(
-    matches: &ArgMatches,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<(ClusterSource, AccessFlags)> {
-    let mut access = AccessFlags::default();
-    apply(matches, ACCESS_FLAGS, &mut access)?;
+pub(super) fn parse_with_access(matches: &ArgMatches, env: &Env) -> Result<(ClusterSource, AccessFlags)> {
+    let access = read_flags(matches, ACCESS_FLAGS)?;
     Ok((parse_source(matches, env, Some(&access))?, access))
 }
 
 /// `access` is `None` for a command without the flags of [`access_args`].
-fn parse_source(
-    matches: &ArgMatches,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-    access: Option<&AccessFlags>,
-) -> Result<ClusterSource> {
-    let mut flags = ClusterFlags::default();
-    apply(matches, FLAGS, &mut flags)?;
-    let ClusterFlags { endpoints: list, tls, data_dir } = flags;
+fn parse_source(matches: &ArgMatches, env: &Env, access: Option<&AccessFlags>) -> Result<ClusterSource> {
+    let ClusterFlags { endpoints: list, tls, data_dir } = read_flags(matches, FLAGS)?;
 
-    let env: BTreeMap<OsString, OsString> = env.into_iter().filter(|(_, value)| !value.is_empty()).collect();
-    let variable = |name: &str| env.get(&OsString::from(name)).cloned();
+    let variable = |name: &str| env.iter().rfind(|(other, value)| other == name && !value.is_empty()).map(|(_, value)| value.clone());
     let file = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
     let tls = TlsFiles { ca: file(tls.ca, "ETCDCTL_CACERT"), cert: file(tls.cert, "ETCDCTL_CERT"), key: file(tls.key, "ETCDCTL_KEY") };
 

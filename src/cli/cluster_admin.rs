@@ -1,12 +1,11 @@
 //! The commands `quorate cluster shrink` and `quorate cluster recover`.
 
-use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
 use clap::{ArgMatches, Command};
 
-use super::args::apply;
+use super::args::{Env, apply};
 use super::assignments::ServerArgs;
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, set, text};
 use super::settings::ServerSettings;
@@ -90,11 +89,7 @@ pub(super) fn command() -> Command {
         .subcommand(subcommand("recover", RECOVER_FLAGS).about("Recover from a lost quorum, or from a divergence.").long_about(RECOVER))
 }
 
-pub(super) fn parse(
-    matches: &ArgMatches,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-) -> Result<ClusterCommand> {
+pub(super) fn parse(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<ClusterCommand> {
     let (name, matches) = matches.subcommand().ok_or_else(|| Error::Config("the command cluster needs shrink or recover".into()))?;
     let mut switches = Switches::default();
     let operation = if name == "shrink" {
@@ -105,7 +100,6 @@ pub(super) fn parse(
         ClusterOperation::Recover { is_confirmed: switches.is_confirmed, without_backups: switches.without_backups }
     };
 
-    let env: Vec<(OsString, OsString)> = env.into_iter().collect();
     let previous = env.iter().find(|(name, _)| name.to_str() == Some("QUORATE_PREVIOUS_CLUSTER"));
     let previous_cluster = previous.map(|(_, list)| list.to_string_lossy().into_owned()).unwrap_or_default();
 

@@ -1,11 +1,10 @@
 //! The commands `quorate usage` and `quorate top`.
 
-use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
-use super::args::{apply, values};
+use super::args::{Env, apply, values};
 use super::cluster::{self, AccessFlags, ClusterSource};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, set, uint};
 use crate::config::parse_duration;
@@ -90,13 +89,13 @@ fn parse_flags(matches: &ArgMatches) -> Result<ReportFlags> {
     Ok(flags)
 }
 
-pub(super) fn parse_usage(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<UsageCommand> {
+pub(super) fn parse_usage(matches: &ArgMatches, env: &Env) -> Result<UsageCommand> {
     let ReportFlags { depth, json, .. } = parse_flags(matches)?;
     let (cluster, access) = cluster::parse_with_access(matches, env)?;
     Ok(UsageCommand { cluster, access, prefix: values(matches, "PREFIX").collect(), depth, json })
 }
 
-pub(super) fn parse_top(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<TopCommand> {
+pub(super) fn parse_top(matches: &ArgMatches, env: &Env) -> Result<TopCommand> {
     let ReportFlags { depth, duration, json } = parse_flags(matches)?;
     let (cluster, access) = cluster::parse_with_access(matches, env)?;
     Ok(TopCommand { cluster, access, duration, depth, json })

@@ -7,13 +7,12 @@
 //! - Parsing changes no file. The caller runs the returned command.
 //! - A refused etcd setting is a finding of the check, not a usage error. Findings are collected, so that one run can list them all.
 
-use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command};
 
-use super::args::{Matched, apply, match_args, required, values};
+use super::args::{Env, Matched, match_args, read_flags, required, values};
 use super::assignments::ServerArgs;
 use super::backup::{self, BackupCommand};
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, operand, set};
@@ -88,13 +87,8 @@ pub(super) fn parse_export(matches: &ArgMatches) -> BackupCommand {
 }
 
 /// Parses `quorate import`. `env` and `read_file` supply etcd's variables and configuration file for `--check`.
-pub(super) fn parse_import(
-    matches: &ArgMatches,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-) -> Result<Action> {
-    let mut flags = CheckFlags::default();
-    apply(matches, CHECK_FLAGS, &mut flags)?;
+pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<Action> {
+    let flags = read_flags(matches, CHECK_FLAGS)?;
     let etcd_dir: PathBuf = required(matches, "ETCD_DIR");
     let etcd_flags: Vec<String> = values(matches, "ETCD_FLAGS").map(str::to_owned).collect();
     if !flags.check && (flags.json || !etcd_flags.is_empty()) {
@@ -135,11 +129,7 @@ fn require_etcd_dir(etcd_dir: &Path) -> Result<()> {
 }
 
 /// Loads etcd's settings, and collects errors instead of stopping at the first.
-fn review_settings(
-    etcd_flags: &[String],
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-) -> SettingsReview {
+fn review_settings(etcd_flags: &[String], env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> SettingsReview {
     let mut refused = Vec::new();
     let args = parse_etcd_flags(etcd_flags, &mut refused);
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Command};
 
-use super::args::{apply, values};
+use super::args::{read_flags, values};
 use super::backup::BackupCommand;
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, operand, path, set};
 use crate::config::InspectOptions;
@@ -43,9 +43,7 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn parse(matches: &ArgMatches) -> Result<BackupCommand> {
-    let mut flags = InspectFlags::default();
-    apply(matches, FLAGS, &mut flags)?;
-    let InspectFlags { data_dir, wal_dir, save, salvage, json } = flags;
+    let InspectFlags { data_dir, wal_dir, save, salvage, json } = read_flags(matches, FLAGS)?;
     // The directory is given either by the flag or as the operand, but not by both.
     let data_dir = data_dir.xor(values(matches, "DIR").next().map(PathBuf::from));
     let data_dir = data_dir.ok_or_else(|| Error::Config("`quorate inspect` needs one directory: --data-dir DIR".into()))?;

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Command};
 
-use super::args::apply;
+use super::args::read_flags;
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, path, set, uint};
 use crate::error::{Error, Result};
 
@@ -57,9 +57,7 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn parse(matches: &ArgMatches) -> Result<PrintLog> {
-    let mut flags = LogFlags::default();
-    apply(matches, FLAGS, &mut flags)?;
-    let LogFlags { data_dir, wal_dir, from, json } = flags;
+    let LogFlags { data_dir, wal_dir, from, json } = read_flags(matches, FLAGS)?;
     let wal_dir = wal_dir.or_else(|| Some(data_dir?.join("member").join("wal")));
     let wal_dir = wal_dir.ok_or_else(|| Error::Config("`quorate log` needs --data-dir".into()))?;
     Ok(PrintLog { wal_dir, from, json })

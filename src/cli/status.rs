@@ -1,10 +1,8 @@
 //! The command `quorate status`.
 
-use std::ffi::OsString;
-
 use clap::{ArgMatches, Command};
 
-use super::args::apply;
+use super::args::{Env, read_flags};
 use super::cluster::{self, ClusterSource};
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, set};
 use crate::error::Result;
@@ -40,8 +38,7 @@ pub(super) fn command() -> Command {
         .after_help(cluster::NOTES)
 }
 
-pub(super) fn parse(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<StatusCommand> {
-    let mut flags = StatusFlags::default();
-    apply(matches, FLAGS, &mut flags)?;
+pub(super) fn parse(matches: &ArgMatches, env: &Env) -> Result<StatusCommand> {
+    let flags = read_flags(matches, FLAGS)?;
     Ok(StatusCommand { cluster: cluster::parse(matches, env)?, json: flags.json })
 }
