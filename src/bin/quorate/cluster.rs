@@ -1,28 +1,19 @@
 //! `quorate cluster`: shrinks a cluster of standalone members, or recovers it.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use quorate::cli::{ClusterCommand, ClusterOperation};
 use quorate::standalone::admin::ClusterAdmin;
 
-use super::output::{complain, printable};
-use super::{block_on, recover, report, unsupported};
+use super::output::printable;
+use super::{recover, run_command, unsupported};
 
 pub fn run(command: ClusterCommand) -> ExitCode {
     let ClusterCommand { config, previous_cluster, operation, keep, .. } = command;
-    // The outer error is a failure to set the command up, and the inner one is the operation's own message.
-    match block_on(async { Ok(execute(&ClusterAdmin::new(config, &previous_cluster)?, operation, keep.as_deref()).await) }) {
-        Ok(Ok(outcome)) => {
-            let _ = writeln!(std::io::stdout(), "{}", printable(&outcome));
-            ExitCode::SUCCESS
-        }
-        Ok(Err(refusal)) => {
-            complain(printable(&refusal));
-            ExitCode::FAILURE
-        }
-        Err(error) => report(Err(error)),
-    }
+    run_command(async {
+        let outcome = execute(&ClusterAdmin::new(config, &previous_cluster)?, operation, keep.as_deref()).await;
+        Ok(outcome.map(|text| printable(&text)).map_err(|refusal| printable(&refusal)))
+    })
 }
 
 /// Returns the command's last line of output.

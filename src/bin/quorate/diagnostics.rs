@@ -1,13 +1,12 @@
 //! `quorate usage` and `quorate top`. They succeed if any member has answered, and name the missing members in their reports.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use quorate::Error;
 use quorate::cli::{TopCommand, UsageCommand};
 use quorate::ctl::{Cluster, MissingMembers, TopReport, UsageReport};
 
-use super::output::{complain, table};
+use super::output::table;
 
 pub fn usage(command: &UsageCommand) -> ExitCode {
     print(async {
@@ -26,14 +25,13 @@ pub fn top(command: &TopCommand) -> ExitCode {
 }
 
 fn print(report: impl Future<Output = Result<String, Error>>) -> ExitCode {
-    match super::block_on(report) {
-        // The message has each member's own reason, to which a gRPC code would add nothing.
-        Err(Error::Refused { message, .. }) => {
-            complain(message);
-            ExitCode::FAILURE
+    super::run_command(async {
+        match report.await {
+            // The message has each member's own reason, to which a gRPC code would add nothing.
+            Err(Error::Refused { message, .. }) => Ok(Err(message)),
+            outcome => outcome.map(Ok),
         }
-        outcome => super::report(outcome.map(|text| drop(writeln!(std::io::stdout(), "{text}")))),
-    }
+    })
 }
 
 fn usage_text(report: &UsageReport) -> String {

@@ -101,6 +101,22 @@ fn report(outcome: Result<(), Error>) -> ExitCode {
     }
 }
 
+/// Runs an operator's command, and prints its outcome. The outer error is a failure to set the command up, and the inner one is the
+/// command's own message.
+fn run_command(command: impl Future<Output = Result<Result<String, String>, Error>>) -> ExitCode {
+    match block_on(command) {
+        Ok(Ok(text)) => {
+            let _ = writeln!(std::io::stdout(), "{text}");
+            ExitCode::SUCCESS
+        }
+        Ok(Err(message)) => {
+            output::complain(message);
+            ExitCode::FAILURE
+        }
+        Err(error) => report(Err(error)),
+    }
+}
+
 fn print_log(print: &PrintLog) -> ExitCode {
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     match quorate::log_dump::print(&print.wal_dir, print.from, print.json, &mut out) {

@@ -13,9 +13,8 @@ use quorate::embed::admin::{Admin, CredentialsSummary, NodeSummary};
 use quorate::embed::membership::MembershipChange;
 
 use super::backups::time;
-use super::output::{complain, table};
-use super::recover;
-use super::{block_on, report, unsupported};
+use super::output::table;
+use super::{recover, run_command, unsupported};
 
 /// The end of a message about a promotion. It says when the promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
@@ -32,18 +31,7 @@ pub fn run(command: NodeCommand) -> ExitCode {
     }
     // With both fields empty, the environment variables of an embedded node, such as `JOIN`, locate the cluster.
     let source = ClusterSource::Nodes { data_dir: None, endpoints: Vec::new() };
-    // The outer error is a failure to set the command up, and the inner one is the command's own message.
-    match block_on(async { Ok(execute_and_explain(command, &Cluster::find(&source)?).await) }) {
-        Ok(Ok(text)) => {
-            let _ = writeln!(std::io::stdout(), "{text}");
-            ExitCode::SUCCESS
-        }
-        Ok(Err(message)) => {
-            complain(message);
-            ExitCode::FAILURE
-        }
-        Err(error) => report(Err(error)),
-    }
+    run_command(async { Ok(execute_and_explain(command, &Cluster::find(&source)?).await) })
 }
 
 /// The status page's description of a lost quorum; `None` if the cluster has a quorum, or reports no status.
