@@ -43,9 +43,8 @@ pub struct Node {
     drain_timeout: Duration,
     /// The server's settings, from which a [channel](Self::channel) takes its limits.
     server_config: Box<Config>,
-    thread: Mutex<Option<JoinHandle<()>>>,
-    /// Receives the node's final result, which its thread sends just before it exits.
-    done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
+    /// The node's thread, and a receiver for the node's final result, which the thread sends just before it exits.
+    thread: Mutex<Option<(JoinHandle<()>, oneshot::Receiver<Result<()>>)>>,
 }
 
 /// The sources of the host's receivers. A [`Relay`] copies each value to the host, so that a host which keeps a value borrowed cannot block
@@ -163,7 +162,7 @@ impl Node {
 
         let _ = guard.disarm();
         let relays = Relays::of(&running);
-        Ok(Node { running, relays, control, drain_timeout, server_config, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
+        Ok(Node { running, relays, control, drain_timeout, server_config, thread: Mutex::new(Some((thread, done))) })
     }
 
     /// The role of this node. It changes only if the node is [supervised](Self::supervise).
@@ -428,16 +427,9 @@ impl Node {
         *lock(&self.control.deadline) = deadline;
         self.control.stop.cancel();
 
-        let done = lock(&self.done).take();
-        let result = match done {
-            Some(done) => done.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited unexpectedly".into()))),
-            None => Ok(()),
-        };
-
-        let thread = lock(&self.thread).take();
-        if let Some(thread) = thread {
-            join(thread);
-        }
+        let Some((thread, done)) = lock(&self.thread).take() else { return Ok(()) };
+        let result = done.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited unexpectedly".into())));
+        join(thread);
         result
     }
 }
