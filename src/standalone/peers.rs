@@ -116,10 +116,6 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    pub fn new(connector: ChannelConnector) -> Caller {
-        Caller { connector, sender: Request::default() }
-    }
-
     /// Asks all of `peers` at once; see [`ask`](Self::ask).
     pub async fn survey(&self, peers: &[Peer], order: Option<Order>) -> Vec<Answer> {
         let asked: Vec<_> = peers.iter().map(|peer| self.ask(peer, order.clone())).collect();

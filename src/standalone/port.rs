@@ -338,7 +338,7 @@ impl Port {
         }
 
         // Call back: the process at these URLs must be the one that has asked to join. That also shows that no former member runs there.
-        let caller = Caller::new(member.transport().connector().clone());
+        let caller = Caller { connector: member.transport().connector().clone(), sender: Request::default() };
         for answer in caller.survey(if former.is_empty() { std::slice::from_ref(&joiner) } else { &former }, None).await {
             match answer.state {
                 Ok(State::Joining(found)) if found == attempt => {}
