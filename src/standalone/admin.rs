@@ -185,7 +185,7 @@ impl ClusterAdmin {
 
                 // Fail if the members belong to unrelated clusters.
                 decision::holders(&answers)?;
-                let up = answers.iter().filter(|answer| answer.peer.is_among(&self.listed) && answer.running().is_some()).count();
+                let up = running_voters(&answers, &self.listed, &newest.membership);
                 match decision::leader(members()) {
                     Some(_) if up * 2 <= self.listed.len() => {
                         Some(format!("only {up} of the {} listed members are up and vote, which is no majority", self.listed.len()))
@@ -210,6 +210,12 @@ impl ClusterAdmin {
             sleep(POLL).await;
         }
     }
+}
+
+/// The number of listed members that are running, and vote in `membership`.
+fn running_voters(answers: &[Answer], listed: &[Peer], membership: &[Peer]) -> usize {
+    let votes = |peer: &Peer| membership.iter().any(|member| member.votes && member.is_at(&peer.peer_urls));
+    answers.iter().filter(|answer| answer.running().is_some() && answer.peer.is_among(listed) && votes(&answer.peer)).count()
 }
 
 /// The number of steps left in a shrink, as `member` sees it: getting a listed leader, and beginning and committing each removal.
@@ -263,6 +269,17 @@ mod tests {
             }
         }
         false
+    }
+
+    #[test]
+    fn only_listed_running_voters_count_as_up() {
+        // Member 2 is a learner, member 3 is down, and member 4 is not listed.
+        let membership = [1, 2, 3, 4].map(|id| Peer { id, peer_urls: vec![format!("http://m{id}")], votes: id != 2, ..Peer::default() });
+        let answers = membership.clone().map(|peer| {
+            let state = if peer.id == 3 { Err("no response".to_owned()) } else { Ok(State::Running(Running::default())) };
+            Answer { peer, state, details: Default::default() }
+        });
+        assert_eq!(running_voters(&answers, &membership[..3], &membership), 1);
     }
 
     #[tokio::test(start_paused = true)]
