@@ -249,13 +249,16 @@ impl ConnectionUsage {
     /// Counts the pipe of a gateway call that this connection's client makes.
     ///
     /// # Errors
-    /// Unavailable, if there are too many, or if the connection was admitted only for a health check.
+    /// Unavailable, if memory is short, if there are too many calls, or if the connection was admitted only for a health check.
     #[cfg(any(feature = "gateway", test))]
     pub fn for_call(self: &Arc<Self>) -> Result<Arc<Self>, Status> {
         let limits = &self.limits;
-        let permit = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe());
-        let permit = permit.ok_or_else(|| status(limits.memory.pressure.refuse(Refusal::Connections)))?;
         let charge = limits.memory.try_charge(Standing::Connections, GATEWAY_CALL_BYTES, Refusal::Connections).map_err(status)?;
+        // There is memory for the call, so only the number of connections or of calls can be the reason for a refusal.
+        let Some(permit) = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe()) else {
+            limits.memory.pressure.count(Refusal::Connections);
+            return Err(Status::unavailable("this member has too many connections (see max-connections); retry, or use another member"));
+        };
         let place = Place::GatewayCall { _permit: permit, _charge: charge };
         Ok(ConnectionUsage::new(limits.clone(), place, self.address, self.closing.clone(), Some(self.clone())))
     }

@@ -230,6 +230,18 @@ async fn full_port_answers_health_checks() {
 }
 
 #[tokio::test]
+async fn full_port_refuses_gateway_calls_without_blaming_memory() {
+    let server = with_full_port().await;
+    let place = server.limits.admit_probe().unwrap();
+    let usage = ConnectionUsage::of_client(server.limits.clone(), place, ClientAddress::Unix, CancellationToken::new());
+
+    let Err(refusal) = usage.for_call() else { panic!("the call was admitted") };
+    assert_eq!(refusal.code(), tonic::Code::Unavailable);
+    assert!(refusal.message().contains("max-connections"), "{refusal}");
+    assert!(!server.limits.memory.pressure.is_recent());
+}
+
+#[tokio::test]
 async fn answered_request_with_a_body_frees_the_slot_of_health_checks_at_once() {
     let server = with_full_port().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
