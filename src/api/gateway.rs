@@ -56,6 +56,7 @@ use tonic::{Code, Status};
 
 use super::body::{Chunk, EndOfInput, PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, PREFIX, send_all};
+use super::http::{JSON, respond};
 use super::limits::{ConnectionUsage, Payload};
 use super::{PipeServer, status};
 use crate::budget::memory::{Charge, Queued, guarded};
@@ -89,8 +90,6 @@ const CONVERT_INLINE_MAX: usize = 64 << 10;
 
 /// Approximate JSON bytes per byte of a message, due to base64, field names and decimal numbers.
 const JSON_EXPANSION: usize = 2;
-
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The only metadata that a response carries.
 const METADATA: (HeaderName, HeaderValue) =
@@ -261,20 +260,15 @@ impl Printing {
         }
         let json = print(&permits, &route, reply).await?;
         let mut response = Response::new(ResponseBody::Whole { bytes: json.into(), held });
-        response.headers_mut().insert(CONTENT_TYPE, JSON);
-        response.headers_mut().extend([METADATA]);
+        response.headers_mut().extend([(CONTENT_TYPE, JSON), METADATA]);
         Ok(response)
     }
 
     /// Streams the call's messages as they arrive. The response head waits for the first message, because an early error sets the HTTP
     /// status.
     async fn stream(self) -> Response<ResponseBody> {
-        self.respond().await.unwrap_or_else(|status| {
-            let mut response = Response::new(ResponseBody::whole(error_line(&status)));
-            *response.status_mut() = http_status(status.code());
-            response.headers_mut().insert(CONTENT_TYPE, JSON);
-            response
-        })
+        let refuse = |status: Status| respond(http_status(status.code()), JSON, error_line(&status)).map(ResponseBody::whole);
+        self.respond().await.unwrap_or_else(refuse)
     }
 
     /// # Errors
@@ -292,8 +286,7 @@ impl Printing {
             }
         });
         let mut response = Response::new(ResponseBody::Stream { parts: stream::iter([first]).chain(rest).boxed(), is_pinned });
-        response.headers_mut().insert(CONTENT_TYPE, JSON);
-        response.headers_mut().extend([METADATA]);
+        response.headers_mut().extend([(CONTENT_TYPE, JSON), METADATA]);
         Ok(response)
     }
 
@@ -454,9 +447,7 @@ fn error_line(status: &Status) -> String {
 }
 
 fn failed(status: &Status) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::whole(status_json(status)));
-    *response.status_mut() = http_status(status.code());
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    let mut response = respond(http_status(status.code()), JSON, status_json(status)).map(ResponseBody::whole);
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(status.message())
     {

@@ -57,7 +57,7 @@ pub(crate) use status::StatusPage;
 const SCRAPES_PER_TURN: usize = 8;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const NOSNIFF: (HeaderName, HeaderValue) = (HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
 
 /// The headers and methods that web pages from an allowed origin may use.
@@ -318,7 +318,6 @@ impl Http {
         // none for any other path.
         let second_slash = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
         let checks: &[Check] = match path.split_at(second_slash) {
-            ("/health", "") | ("/version", "") | ("/debug", "/vars") => &[],
             ("/livez", "") => &LIVEZ,
             ("/readyz", "") => &READYZ,
             ("/livez", name) => named(&LIVEZ, name),
@@ -484,7 +483,7 @@ fn unescape(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn respond(code: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(super) fn respond(code: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, kind);

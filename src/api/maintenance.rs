@@ -148,7 +148,7 @@ impl Api {
         let first = backup.next().await?;
         // The bytes that remain to be sent. The stream below also holds `permit`, so that it counts towards `SNAPSHOTS_MAX` until it is
         // dropped.
-        let left = backup.size();
+        let left = backup.size;
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
             let Some(blob) = blob else { return Ok(None) };
             let next = backup.next().await?;
@@ -238,10 +238,6 @@ impl Backup {
 
     fn new(member: Arc<Member>, began: Duration, writer: Writer, size: u64) -> Backup {
         Backup { member, began, writer: Some(writer), size, ready: VecDeque::new(), activity: IdleDetector::default() }
-    }
-
-    fn size(&self) -> u64 {
-        self.size
     }
 
     /// The next chunk, of up to 64 KiB; `None` after the last. As in etcd, the last chunk holds only the checksum.

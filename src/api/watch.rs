@@ -267,7 +267,7 @@ impl Frame {
             if len + later_bytes > COPIED_MAX { (head_len, Vec::new(), bodies) } else { (len, bodies, Vec::new()) };
 
         begin_message(len + later_bytes, appended, out)?;
-        encode_answer(&head, &copied, out).map_err(status)?;
+        encode_answer(&head, &copied, out);
         Ok(rest)
     }
 }

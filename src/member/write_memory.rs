@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
 use crate::state::auth::Caller;
 use crate::state::mvcc::KeyRange;
 use crate::state::mvcc::allowance::Allowance;
-use crate::state::mvcc::response_size::{costlier_branch, has_filter, may_return_many, result_bytes};
+use crate::state::mvcc::response_size::{FEW_PAIRS, costlier_branch, has_filter, result_bytes, txn_pairs};
 use crate::util::sync::lock;
 
 const SMALLER_RESULT: &str = "ask for fewer keys, or leave out prev_kv";
@@ -28,7 +28,7 @@ impl Member {
         // A Txn that will be refused anyway is not measured. Measuring would take time, and would reveal the size of keys that the caller
         // may not read.
         let is_permitted = || self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor))).is_ok();
-        if !may_return_many(request) || self.proposer.checked_txn(request.clone()).await.is_err() || !is_permitted() {
+        if txn_pairs(request) <= FEW_PAIRS || self.proposer.checked_txn(request.clone()).await.is_err() || !is_permitted() {
             return Ok(None);
         }
 

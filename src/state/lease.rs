@@ -289,7 +289,7 @@ impl Queues {
 }
 
 /// The leases of one member and, on the primary, their expiry times.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Lessor {
     options: LessorOptions,
     primary: bool,
@@ -311,16 +311,7 @@ impl Lessor {
         options.min_ttl = options.min_ttl.clamp(1, MAX_TTL);
         options.checkpoint_interval = options.checkpoint_interval.filter(|interval| !interval.is_zero());
         options.revoke_retry = options.revoke_retry.max(Duration::from_millis(1));
-        Lessor {
-            options,
-            primary: false,
-            leases: BTreeMap::new(),
-            attached: (0, 0),
-            queues: Queues::default(),
-            epoch: 0,
-            promotion: None,
-            postponed: Duration::ZERO,
-        }
+        Lessor { options, ..Lessor::default() }
     }
 
     /// A lessor with the same settings that has no leases and is not primary.

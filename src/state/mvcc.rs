@@ -49,7 +49,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::{EncodedKv, KeyValue, KeyValueRef, leading_key};
 use crate::runtime::throttle::sort_yielding;
 pub(crate) use crate::storage::history::Saved;
-use crate::storage::history::{History, HistoryOptions, Reader, deletion_cost, deletion_memory};
+use crate::storage::history::{History, HistoryOptions, deletion_cost, deletion_memory};
 use crate::storage::{Backend, Record, Revision};
 use crate::util::sync::{lock, read, write};
 
@@ -502,11 +502,6 @@ impl Store {
         self.history.get(revision)?.ok_or_else(|| self.history.missing(revision))
     }
 
-    /// Like [`fetch`](Self::fetch), through a reader of this store's history.
-    fn fetch_with(&self, reader: &mut Reader<'_>, revision: Revision) -> Result<Record> {
-        reader.get(revision)?.ok_or_else(|| self.history.missing(revision))
-    }
-
     /// Returns the key's pair as of revision `at` (0 means the newest), without pinning the revision.
     pub fn get(&self, key: &[u8], at: i64) -> Result<Option<EncodedKv>> {
         loop {
@@ -514,11 +509,9 @@ impl Store {
                 let state = self.state();
                 state.check(at)?;
                 let at = if at <= 0 { state.revision } else { at };
-                match state.index.get(key).and_then(|entry| entry.at(at)) {
-                    None => return Ok(None),
-                    Some(found) => found,
-                }
+                state.index.get(key).and_then(|entry| entry.at(at))
             };
+            let Some(found) = found else { return Ok(None) };
             // Without a pin, a compaction may remove the record after the index has returned its revision. If the record is missing, ask
             // the index again: a different result means a compaction, so retry, and the same result means damage.
             if let Some(record) = self.history.get(found.revision)? {

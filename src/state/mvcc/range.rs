@@ -493,7 +493,7 @@ impl RangeScan {
                         None if inline && (reads == INLINE_READS || reader.is_large(hit.revision)) => return Ok(false),
                         None => {
                             reads += 1;
-                            store.fetch_with(&mut reader, hit.revision)?
+                            reader.get(hit.revision)?.ok_or_else(|| store.history().missing(hit.revision))?
                         }
                     };
                     answer_of(store, hit.revision, record, self.keys_only)?

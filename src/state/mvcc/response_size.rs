@@ -50,11 +50,6 @@ pub(crate) fn txn_pairs(txn: &TxnRequest) -> usize {
     costlier_branch(txn, &|op| read_of(op).map_or(0, read_pairs))
 }
 
-/// Whether the response may have more than [`FEW_PAIRS`] pairs, judging by the request alone.
-pub(crate) fn may_return_many(txn: &TxnRequest) -> bool {
-    txn_pairs(txn) > FEW_PAIRS
-}
-
 /// The memory of the pairs that the costlier branch would return now, up to [`ANSWER_BYTES_MAX`]. For a Range with a `limit`, this measures
 /// the first keys, even if a sort would select others.
 ///

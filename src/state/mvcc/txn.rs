@@ -48,7 +48,7 @@ use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
-use super::{INLINE_OPS, KeyRange, STEP_BYTES, STEP_KEYS, Store, Writer, own_reads};
+use super::{INLINE_OPS, KeyRange, STEP_BYTES, STEP_KEYS, Store, Writer, own_reads, read_txn};
 
 /// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
@@ -342,8 +342,8 @@ fn do_put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse> 
         Some(found) if request.prev_kv || request.ignore_value => Some(writer.fetch(found)?),
         _ => None,
     };
-    let value = match &prev {
-        Some(kv) if request.ignore_value => kv.decode().map_err(|_| writer.damaged(&request.key))?.value,
+    let value = match (&prev, before) {
+        (Some(kv), Some(found)) if request.ignore_value => kv.decode().map_err(|_| writer.store.history().missing(found.revision))?.value,
         _ => request.value.clone(),
     };
     let lease = match before {
@@ -675,10 +675,7 @@ fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, bud
 fn measure(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<()> {
     for op in ops {
         match op {
-            Request::RequestRange(range) if !range.count_only => {
-                let at = if range.revision <= 0 { writer.at() } else { range.revision };
-                RangeScan::new(range, at, 0).measure_in(writer, budget)?;
-            }
+            Request::RequestRange(range) if !range.count_only => read_txn::scan(range, writer.at()).measure_in(writer, budget)?,
             Request::RequestDeleteRange(delete) if delete.prev_kv => measure_now(writer, &delete.key, &delete.range_end, budget)?,
             Request::RequestPut(put) if put.prev_kv => measure_now(writer, &put.key, &Bytes::new(), budget)?,
             _ => {}
@@ -715,11 +712,9 @@ fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Ite
 /// Checks that a Range in a Txn may read at revision `at`. A standalone Range takes any negative revision to mean the newest, but here a
 /// negative revision is refused as compacted. The one exception is -1 before the first compaction, when `compacted` is -1 too.
 pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(), ApplyError> {
-    if at == 0 {
-        Ok(())
-    } else if at > newest {
+    if at > newest {
         Err(ApplyError::FutureRevision)
-    } else if at < compacted {
+    } else if at != 0 && at < compacted {
         Err(ApplyError::Compacted)
     } else {
         Ok(())
@@ -733,11 +728,5 @@ impl Writer<'_> {
         let single = range.span().is_none().then(|| Some((range.start().clone(), self.current(range.start())?))).flatten();
         let entries = range.span().into_iter().flat_map(move |(_, end)| self.state.index.range(from, end));
         single.into_iter().chain(entries.filter_map(|(key, entry)| entry.current().map(|found| (key.to_vec().into(), found))))
-    }
-
-    /// The error for a key whose current record cannot be decoded.
-    fn damaged(&self, key: &[u8]) -> crate::error::Error {
-        let revision = self.state.index.get(key).map(super::index::KeyIndex::revision).unwrap_or_default();
-        self.store.history().missing(revision)
     }
 }

@@ -113,7 +113,7 @@ pub(in crate::state::mvcc) fn on_the_wire(answer: &WatchAnswer, store: &Store) -
         events: Vec::new(),
     };
     let mut bytes = Vec::new();
-    encode_answer(&head, &answer.bodies(store).expect("read the history"), &mut bytes).expect("encode into a Vec");
+    encode_answer(&head, &answer.bodies(store).expect("read the history"), &mut bytes);
     WatchResponse::decode(bytes.as_slice()).expect("decode the encoded response")
 }
 

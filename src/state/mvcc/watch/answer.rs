@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::events::{BATCH_OVERHEAD, Batch};
 use super::{EventFilter, LargeRevision, WatchLimits};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::state::mvcc::{KeyRange, Store};
 
@@ -142,11 +142,9 @@ impl WatchAnswer {
 }
 
 /// Encodes a response: `head`, which holds every field except the events, followed by the already encoded events.
-pub(crate) fn encode_answer(head: &WatchResponse, bodies: &[Bytes], out: &mut impl BufMut) -> Result<()> {
-    head.encode(out)
-        .map_err(|err| Error::Failed(format!("a watch response of {} bytes does not fit its buffer: {err}", head.encoded_len())))?;
+pub(crate) fn encode_answer(head: &WatchResponse, bodies: &[Bytes], out: &mut impl BufMut) {
+    head.encode_raw(out);
     for body in bodies {
         out.put_slice(body);
     }
-    Ok(())
 }

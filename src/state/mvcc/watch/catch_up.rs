@@ -32,6 +32,7 @@ use crate::storage::history::LazyRecord;
 use crate::util::sync::lock;
 
 /// The watches that a catch-up step serves, indexed by key range.
+#[derive(Default)]
 pub(super) struct BehindWatches {
     /// The ids and serial numbers of the watches. The serial number tells a watch from a later one that reuses its id.
     pub(super) watches: Vec<(i64, u64)>,
@@ -49,9 +50,7 @@ pub(super) struct BehindWatches {
 impl BehindWatches {
     /// Groups the watches. `ranges` has the range, the filter and `prev_kv` of each watch, in the same order as `watches`.
     pub(super) fn new(watches: Vec<(i64, u64)>, ranges: Vec<(KeyRange, EventFilter, bool)>) -> Self {
-        let keys = BTreeMap::new();
-        let spans = Intervals::new();
-        let mut watches_behind = BehindWatches { watches, groups: Vec::new(), options: Vec::new(), ranges: Vec::new(), keys, spans };
+        let mut watches_behind = BehindWatches { watches, ..BehindWatches::default() };
         for (range, filters, prev_kv) in ranges {
             // `here` lists the groups with this range. The watch joins the one with the same options, or starts a new group.
             let here = match range.clone() {
@@ -152,9 +151,7 @@ impl CatchUpStep {
         let mut histories: Vec<GroupHistory<(i64, Vec<Event>)>> =
             watches_behind.options.iter().map(|_| GroupHistory { from: i64::MAX, batches: Vec::new(), cut: None }).collect();
         for (&group, &next) in watches_behind.groups.iter().zip(&nexts) {
-            if let Some(group_history) = histories.get_mut(group) {
-                group_history.from = group_history.from.min(next);
-            }
+            histories[group].from = histories[group].from.min(next);
         }
 
         // List the matching records through the index if the credit allows it. Otherwise `listed` is `None`, and all records are scanned.

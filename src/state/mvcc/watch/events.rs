@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::encoding::{WireType, encode_key, encode_varint, message, uint64};
 
 use super::LIMITS;
 use crate::budget::memory::{Buffer, Charge, SMALL_BYTES, guarded};
@@ -235,14 +235,10 @@ pub(super) fn encode_event(event: &Event, prev: Option<&EncodedKv>, out: &mut By
     encode_key(EVENTS_FIELD, WireType::LengthDelimited, out);
     encode_varint(len as u64, out);
     if event.delete {
-        encode_key(EVENT_TYPE_FIELD, WireType::Varint, out);
-        encode_varint(EVENT_DELETE, out);
+        uint64::encode(EVENT_TYPE_FIELD, &EVENT_DELETE, out);
     }
-    for (number, kv) in [(EVENT_KV_FIELD, Some(&event.kv)), (EVENT_PREV_FIELD, prev)] {
-        if let Some(kv) = kv {
-            encode_key(number, WireType::LengthDelimited, out);
-            encode_varint(kv.encoded_len() as u64, out);
-            kv.encode_raw(out);
-        }
+    message::encode(EVENT_KV_FIELD, &event.kv, out);
+    if let Some(prev) = prev {
+        message::encode(EVENT_PREV_FIELD, prev, out);
     }
 }

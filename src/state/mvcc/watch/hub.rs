@@ -88,6 +88,7 @@ pub(crate) struct WatchFigures {
     pub pending: usize,
 }
 
+#[derive(Default)]
 pub(super) struct Registry {
     /// The watches of a single key, by that key.
     keys: BTreeMap<Bytes, GroupsByFilter>,
@@ -156,22 +157,8 @@ impl Registry {
 impl WatchHub {
     /// A hub for a store whose newest revision is `revision`. `counters` counts the events sent.
     pub fn new(revision: i64, counters: Arc<Counters>) -> Self {
-        let keys = BTreeMap::new();
-        let spans = Intervals::new();
-        let sessions = BTreeMap::new();
-        let registry = Registry {
-            keys,
-            spans,
-            published: revision,
-            watches: 0,
-            sessions,
-            next_session: 0,
-            store: None,
-            error: None,
-            undroppable_bytes: 0,
-        };
         WatchHub {
-            registry: Mutex::new(registry),
+            registry: Mutex::new(Registry { published: revision, ..Registry::default() }),
             stores: AtomicU64::new(0),
             has_error: AtomicBool::new(false),
             limits: LIMITS,
