@@ -318,10 +318,8 @@ impl Election {
     }
 
     /// Stops leading in a term, without a transfer: advances to the next term with a vote for no member.
-    ///
-    /// # Errors
-    /// `Failed` if Raft refuses that vote, and stays in the term.
-    pub(super) async fn step_down(&self, term: u64) -> Result<()> {
+    /// If Raft refuses that vote, this logs an error, and the caller's next poll tries again.
+    pub(super) async fn step_down(&self, term: u64) {
         // Feed openraft a vote request that it cannot refuse: it claims the newest possible log, and poses as a transfer from this leader,
         // which overrides the leader lease.
         let request = openraft::raft::VoteRequest {
@@ -334,9 +332,9 @@ impl Election {
 
         // The vote is also refused if a later term has begun meanwhile, which ends the leadership just as well.
         if response.vote.leader_id.term <= term {
-            return Err(Error::Failed(format!("Raft refused to end term {term}")));
+            let error = Error::Failed(format!("Raft refused to end term {term}"));
+            tracing::error!(%error, "failed to step down as the leader");
         }
-        Ok(())
     }
 
     /// Returns this member's vote and last log id. Waits if Raft is writing a vote to disk.

@@ -1,7 +1,6 @@
 //! Sends requests to the leader when it is another member, and records whether they are answered. The fitness monitor polls that record, to
 //! detect a leader that fails to serve this member.
 
-use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -150,11 +149,11 @@ impl LeaderClient {
 
     /// Waits for the response to an idempotent request. Returns `None` if the request fails or the leader changes first. A leader that has
     /// silently died therefore delays a request only until the election is over.
-    pub async fn response<T>(&self, sending: impl Future<Output = Sent<T>>) -> Option<T> {
+    pub async fn response<R: Request>(&self, request: R, limit: Duration) -> Option<R::Response> {
         let leader = self.ctx.leadership.leader();
         tokio::select! {
             biased;
-            sent = sending => if let Sent::Done(response) = sent { Some(response) } else { None },
+            sent = self.send(request, limit) => if let Sent::Done(response) = sent { Some(response) } else { None },
             () = self.ctx.leadership.until_deposed(leader) => None,
         }
     }

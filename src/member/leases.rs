@@ -246,9 +246,7 @@ impl LeaseKeeper {
     }
 
     async fn ask_leader(&self, request: RenewRequest) -> Option<RenewResponse> {
-        let limit = self.ctx.request_timeout();
-        let sending = self.leader.send(request, limit);
-        self.leader.response(sending).await.filter(|response| !response.not_leader)
+        self.leader.response(request, self.ctx.request_timeout()).await.filter(|response| !response.not_leader)
     }
 
     /// The remaining time of a lease, in seconds; -1 when there is no such lease.
@@ -264,9 +262,7 @@ impl LeaseKeeper {
             }
 
             let limit = deadline.saturating_duration_since(Instant::now());
-            let request = TimeToLiveRequest { id };
-            let sending = self.leader.send(request, limit);
-            if let Some(response) = self.leader.response(sending).await.filter(|response| !response.not_leader) {
+            if let Some(response) = self.leader.response(TimeToLiveRequest { id }, limit).await.filter(|response| !response.not_leader) {
                 return Ok(response.remaining);
             }
             if Instant::now() >= deadline {

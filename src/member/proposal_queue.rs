@@ -189,12 +189,9 @@ impl ProposalQueue {
     /// # Errors
     /// The command's own error. After `Timeout` and `Stopped`, the command may or may not be applied.
     pub async fn outcome(&self, wait: oneshot::Receiver<Outcome>, deadline: Instant) -> Result<Reply> {
-        match self.ctx.by(deadline, wait).await {
-            Ok(Ok(outcome)) => Ok(outcome?),
-            // The member stopped before it knew the outcome.
-            Ok(Err(_)) | Err(Error::Stopped) => Err(Error::Stopped),
-            Err(err) => Err(err),
-        }
+        // The channel is closed if the member stopped before it knew the outcome.
+        let outcome = self.ctx.by(deadline, wait).await?.map_err(|_| Error::Stopped)?;
+        Ok(outcome?)
     }
 
     /// Proposes each batch of commands as one log entry.

@@ -147,7 +147,7 @@ impl ReadIndex {
         let limit = 4 * self.ctx.options.election_timeout;
         // The request names this member's term, so that the leader can count this member towards the quorum that confirms its leadership.
         let request = ReadIndexRequest { member: self.ctx.id(), term: self.ctx.vote().map_or(0, |vote| vote.leader_id.term) };
-        let response = self.leader.response(self.leader.send(request, limit)).await?;
+        let response = self.leader.response(request, limit).await?;
         (!response.not_leader).then(|| log_id(response.term, response.index))
     }
 

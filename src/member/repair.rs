@@ -138,7 +138,8 @@ impl StateRepair {
                 // A leader is not repaired until it has handed over. If it is halted and no member can take over, it must step down by
                 // itself, or it would lead forever.
                 if machine.is_halted() && !self.has_source() {
-                    self.step_down().await;
+                    tracing::warn!("this leader's state has halted, and no other member can take over; stepping down");
+                    self.election.step_down(self.ctx.leadership.term()).await;
                 }
                 continue;
             }
@@ -256,13 +257,6 @@ impl StateRepair {
         tracing::warn!("the disk has no room for a second state: removing the state, to fetch another member's");
         self.pause();
         Ok(self.ctx.machine.discard().await?)
-    }
-
-    async fn step_down(&self) {
-        tracing::warn!("this leader's state has halted, and no other member can take over; stepping down");
-        if let Err(error) = self.election.step_down(self.ctx.leadership.term()).await {
-            tracing::error!(%error, "failed to step down as the leader");
-        }
     }
 
     /// Replaces the state with the source's. If that fails, a halted state is reloaded from its own files.

@@ -108,7 +108,7 @@ impl LeadershipTransfer {
             if let Some(to) = leadership.transferring_to() {
                 if transfer_began.get_or_insert_with(Instant::now).elapsed() >= self.fitness.election_timeout_of(to) {
                     tracing::warn!(to = %self.ctx.label(to), "the leadership transfer timed out; stepping down");
-                    self.step_down(term).await;
+                    self.election.step_down(term).await;
                 }
                 continue;
             }
@@ -138,7 +138,7 @@ impl LeadershipTransfer {
                     let _ = self.ctx.raft.trigger().refresh_server_state(None, None).await;
                 } else {
                     tracing::warn!(reason = why, "this leader steps down");
-                    self.step_down(term).await;
+                    self.election.step_down(term).await;
                 }
                 continue;
             };
@@ -146,13 +146,6 @@ impl LeadershipTransfer {
             if let Err(err) = self.transfer(to).await {
                 tracing::debug!(error = %err, "failed to transfer the leadership");
             }
-        }
-    }
-
-    /// Stops leading. After a failure, the next poll of [`supervise`](Self::supervise) tries again.
-    async fn step_down(&self, term: u64) {
-        if let Err(err) = self.election.step_down(term).await {
-            tracing::error!(error = %err, "failed to step down as the leader");
         }
     }
 

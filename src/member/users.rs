@@ -102,16 +102,14 @@ impl Users {
             TokenProvider::Simple { ttl } => {
                 let Some(token) = ParsedToken::parse(token) else { return Err(Unidentified::InvalidToken) };
                 let machine = &self.ctx.machine;
-                match machine.tokens.user(&token, machine.expiry_time(), *ttl) {
-                    Some(user) => Ok(Caller::user(user, revision)),
+                let look_up = || machine.tokens.user(&token, machine.expiry_time(), *ttl).map(|user| Caller::user(user, revision));
+                match look_up() {
+                    Some(caller) => Ok(caller),
                     None if machine.applied_log_id().is_none_or(|applied| applied.index < token.index) => {
                         Err(Unidentified::NotApplied(token.index))
                     }
                     // The login may have been applied since the first lookup.
-                    None => match machine.tokens.user(&token, machine.expiry_time(), *ttl) {
-                        Some(user) => Ok(Caller::user(user, revision)),
-                        None => Err(Unidentified::InvalidToken),
-                    },
+                    None => look_up().ok_or(Unidentified::InvalidToken),
                 }
             }
         }
@@ -230,11 +228,7 @@ impl Users {
     pub async fn check(&self, check: impl Fn(&AuthStore) -> Result<(), ApplyError>) -> Result<()> {
         // Keep this call out of the `if` condition, so that its locks are released before the barrier.
         let local_result = check(&read(&self.ctx.machine.auth));
-        if local_result.is_err() {
-            self.reads.barrier().await?;
-            check(&read(&self.ctx.machine.auth))?;
-        }
-        Ok(())
+        if local_result.is_ok() { Ok(()) } else { self.get(check).await }
     }
 
     /// Changes users or roles, or enables or disables authentication. Passwords in the request are hashed here.

@@ -113,6 +113,7 @@ pub(crate) enum Quota {
     Exceeded,
 }
 
+#[derive(Default)]
 pub(super) struct Controller {
     quota: Option<u64>,
     observed: Observation,
@@ -141,22 +142,8 @@ pub(super) struct Controller {
 
 impl Controller {
     pub fn new(quota: Option<u64>) -> Controller {
-        Controller {
-            quota,
-            observed: Observation { free: u64::MAX, ..Observation::default() },
-            compactions: VecDeque::new(),
-            kept: 0,
-            blocked_until: 0,
-            waste_since: 0,
-            unwritten: 0,
-            unwritten_limit: TAIL_BYTES_HIGH as u64,
-            is_following: false,
-            log: 0,
-            owed: 0.0,
-            paid_at: Duration::ZERO,
-            delay: Duration::ZERO,
-            delayed: Duration::ZERO,
-        }
+        let observed = Observation { free: u64::MAX, ..Observation::default() };
+        Controller { quota, observed, unwritten_limit: TAIL_BYTES_HIGH as u64, ..Controller::default() }
     }
 
     /// Forgets the debts of a store that was replaced.
