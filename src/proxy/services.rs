@@ -220,16 +220,19 @@ impl Proxy {
         }
     }
 
-    /// Forwards a Txn. A serializable one has to see the last write through this proxy.
+    /// Forwards a Txn. A serializable one has to see the last write through this proxy. With `orders_reads`, it is made linearizable.
     async fn txn(&self, client: Client, mut request: TxnRequest) -> Result<TxnResponse> {
         let written = self.written.load(Ordering::Relaxed);
-        if written > 0 && txn::is_read_only(&request) && txn::is_serializable(&request) && !client.is_store_lost() {
-            let response = client.txn(request.clone()).await?;
-            if response.header.is_some_and(|header| header.revision >= written) {
-                return Ok(response);
+        let must_be_recent = self.orders_reads || (written > 0 && !client.is_store_lost());
+        if must_be_recent && txn::is_read_only(&request) && txn::is_serializable(&request) {
+            if !self.orders_reads {
+                let response = client.txn(request.clone()).await?;
+                if response.header.is_some_and(|header| header.revision >= written) {
+                    return Ok(response);
+                }
             }
 
-            // The server lags, so repeat the reads as linearizable ones.
+            // The server lags, or all reads are ordered: send the reads as linearizable ones.
             for op in request.success.iter_mut().chain(&mut request.failure) {
                 if let Some(Request::RequestRange(range)) = &mut op.request {
                     range.serializable = false;

@@ -1,7 +1,8 @@
-//! Tests that a proxy's calls share the pool of memory.
+//! Tests that a proxy's calls share the pool of memory, and that its serializable reads do not go back in time.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use harness::until;
@@ -15,7 +16,9 @@ use crate::error::ApplyError;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use crate::testing::{Fault, TestServer};
 
 /// Starts a proxy with the lowest memory limit, and connects to it.
@@ -180,4 +183,37 @@ async fn watch_that_waits_beyond_the_history_of_the_mirror_gets_its_previous_val
     assert!(!response.canceled, "{response:?}");
     assert_eq!(response.events.iter().filter(|event| event.prev_kv.is_some()).count(), KEYS);
     proxy.shutdown().await;
+}
+
+/// The number of calls of a method that reach the store during `call`.
+async fn count_calls(server: &TestServer, method: &str, call: impl Future) -> u64 {
+    const CALLS_MAX: u64 = 100;
+    server.inject(Fault::delay(Duration::ZERO).method(method).count(CALLS_MAX)).unwrap();
+    call.await;
+    let calls = CALLS_MAX - server.pending_faults();
+    server.clear_faults();
+    calls
+}
+
+#[tokio::test]
+async fn stale_read_is_repeated_unless_ordering_has_made_it_linearizable() {
+    let server = TestServer::start().await.unwrap();
+    let read = RangeRequest::key("key").with_serializable(true);
+    let txn = TxnRequest::new().then(read.clone());
+    for (serializable_ordering, stale_calls) in [(false, 2), (true, 1)] {
+        let (proxy, channel, _) = start(&server, ProxyConfig { serializable_ordering, ..ProxyConfig::default() }).await;
+        let mut kv = KvClient::new(channel);
+        kv.put(PutRequest::new("key", "")).await.unwrap();
+        assert_eq!(count_calls(&server, "Txn", async { kv.txn(txn.clone()).await.unwrap() }).await, 1);
+
+        // After a reset the store is behind the proxy's last write, like a lagging member.
+        server.reset().await.unwrap();
+        assert_eq!(count_calls(&server, "Txn", async { kv.txn(txn.clone()).await.unwrap() }).await, stale_calls);
+
+        // The first Range reveals the restore, so the second no longer has to reach the revision of the lost write.
+        for expected in [2, 1] {
+            assert_eq!(count_calls(&server, "Range", async { kv.range(read.clone()).await.unwrap() }).await, expected);
+        }
+        proxy.shutdown().await;
+    }
 }
