@@ -213,6 +213,15 @@ mod tests {
     }
 
     #[test]
+    fn unknown_fields_of_fixed_size_are_skipped() {
+        // Field 15 with 32 bits and with 64 bits, then field 1.
+        let message = b"\x7d1234\x7912345678\x0a\x03key";
+        assert_eq!(Vec::from_iter(fields(message)), [(15, &b""[..]), (15, &b""[..]), (1, &b"key"[..])]);
+        assert_eq!(fields(&message[..4]).count(), 0);
+        assert_eq!(fields(&message[..13]).count(), 1);
+    }
+
+    #[test]
     fn too_many_operations_are_refused_unless_the_message_is_malformed() {
         let message = txn_of(129, PutRequest::new("key", [0; 200])).encode_to_vec();
         assert_eq!(decode_txn(message.clone().into(), 129).unwrap().unwrap().success.len(), 129);

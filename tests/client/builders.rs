@@ -1,8 +1,10 @@
 //! Borrowed keys, builders, streams and typed records.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, TryStreamExt};
 use quorate::Error;
-use quorate::client::{ListUpdate, WatchMessage};
+use quorate::client::{ListUpdate, RemoteOptions, WatchMessage};
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate::proto::etcdserverpb::watch_create_request::FilterType;
 use quorate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
@@ -22,6 +24,14 @@ async fn keys_can_be_borrowed() {
     assert!(!client.key(name.as_str()).create("b").await.unwrap().is_done());
     assert!(client.key(&name).compare_and_swap(found.mod_revision, "c").await.unwrap().is_done());
     assert_eq!(text(&client.prefix(&name[..8]).list().await.unwrap().kvs), "volumes/a=c");
+
+    let other = String::from("other");
+    let created = client.key(&other).update(|_| Some(b"d".to_vec())).await.unwrap();
+    assert_eq!(created.value.unwrap(), "d");
+    assert!(!client.key(&other).compare_and_delete(created.revision - 1).await.unwrap().is_done());
+    assert!(client.key(&other).compare_and_delete(created.revision).await.unwrap().is_done());
+    client.prefix("quorate-transaction/").delete().await.unwrap();
+
     assert_eq!((client.prefix("").delete().await.unwrap(), client.prefix("").count().await.unwrap()), (1, 0));
     server.shutdown().await.unwrap();
 }
@@ -104,4 +114,20 @@ async fn endpoints_may_be_a_string() {
     let client = quorate::Client::remote(format!("{}, {url}", url.trim_start_matches("http://")), Default::default()).unwrap();
     assert_eq!(client.get("a").await.unwrap(), None);
     assert!(matches!(quorate::Client::remote("no-port", Default::default()), Err(Error::Config(why)) if why.contains("has no port")));
+}
+
+#[tokio::test]
+async fn invalid_arguments_are_named() {
+    let (_dir, server) = start_member(single_member_config).await;
+    let remote = TestServer::start().await.unwrap();
+    let without_timeout = RemoteOptions::default().with_request_timeout(Duration::ZERO);
+    for (error, expected) in [
+        (server.client().as_user("").unwrap_err(), "the user name is empty"),
+        (remote.client().as_user("alice").unwrap_err(), "use RemoteOptions"),
+        (remote.client().mirror_with([""; 0], 1 << 20).await.unwrap_err(), "a mirror needs a prefix"),
+        (quorate::Client::remote(remote.endpoints().to_vec(), without_timeout).unwrap_err(), "request_timeout is 0"),
+    ] {
+        assert!(matches!(&error, Error::Config(reason) if reason.contains(expected)), "{error}");
+    }
+    server.shutdown().await.unwrap();
 }

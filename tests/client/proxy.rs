@@ -354,6 +354,39 @@ async fn registered_proxies_are_the_member_list() {
     until_listed(&["first:1"]).await;
 }
 
+#[tokio::test]
+async fn lease_lists_only_the_keys_of_the_namespace() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &["--namespace=app/"]).await;
+    let lease = server.client().lease_grant(0, 600).await.unwrap().id;
+    for key in ["app/a", "other/b"] {
+        server.client().key(key).put_with_lease("", lease).await.unwrap();
+    }
+
+    let found = running.client.lease_time_to_live(lease).await.unwrap().unwrap();
+    assert_eq!(found.keys, ["a"]);
+    assert_eq!(found.granted, 600);
+
+    server.client().lease_revoke(lease).await.unwrap();
+    assert!(running.client.lease_time_to_live(lease).await.unwrap().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_depends_on_the_store_and_liveness_does_not() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &[]).await;
+    let status = |path| harness::http1::request(&running.url, &harness::http1::get(path), "").unwrap().status;
+    assert_eq!(status("/health"), 200);
+
+    // A denial shows that the store responds.
+    for (error, health) in [(ApplyError::PermissionDenied, 200), (ApplyError::NotCapable, 503)] {
+        server.inject(Fault::fail(error).method("Range").count(1000)).unwrap();
+        assert_eq!(status("/health"), health);
+        assert_eq!(status("/livez"), 200);
+        server.clear_faults();
+    }
+}
+
 #[test]
 fn invalid_flags_are_named() {
     for (flags, expected) in [

@@ -4,7 +4,8 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate::Error;
-use quorate::client::{Change, Record};
+use quorate::client::{Change, Record, WatchMessage};
+use quorate::proto::etcdserverpb::{TxnRequest, WatchCreateRequest};
 use quorate::testing::{Fault, TestServer};
 use rand::prelude::*;
 use rand::rngs::StdRng;
@@ -108,4 +109,28 @@ async fn keys_of_transactions_are_not_records() {
         let batch = within(changes.next()).await.unwrap();
         assert!(matches!(batch[..], [Change::Updated { .. }]), "{batch:?}");
     }
+}
+
+#[tokio::test]
+async fn deletion_shows_in_conditions_and_events() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let disks = client.records::<u8>("disks/");
+    let written = disks.put("a", &7).await.unwrap();
+    let record = disks.get("a").await.unwrap().unwrap();
+    let is_unchanged = async || client.txn(TxnRequest::new().when(disks.unchanged(&record))).await.unwrap().succeeded;
+    assert!(is_unchanged().await);
+
+    assert!(disks.delete("a").await.unwrap());
+    assert!(!disks.delete("a").await.unwrap());
+    assert!(!is_unchanged().await);
+
+    let mut watcher = client.watch(WatchCreateRequest::prefix("disks/").with_start_revision(written)).unwrap();
+    let mut decoded = Vec::new();
+    while decoded.len() < 2 {
+        if let WatchMessage::Events(events) = within(watcher.next()).await.unwrap().unwrap() {
+            decoded.extend(events.iter().map(|event| disks.decode_event(event).unwrap()));
+        }
+    }
+    assert_eq!(decoded, [("a".to_owned(), Some(record)), ("a".to_owned(), None)]);
 }

@@ -1,11 +1,13 @@
-//! Tests `Client::register` and `Client::candidacy`, which reacquire a key or the leadership after losing it.
+//! Tests `Client::register` and `Client::candidacy`, which reacquire a key or the leadership after losing it, and the locks that
+//! share their queue.
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use harness::eventually;
 use quorate::proto::etcdserverpb::TxnRequest;
 use quorate::testing::{Fault, TestCluster, TestServer};
-use quorate::{ApplyError, ErrorKind};
+use quorate::{ApplyError, Error, ErrorKind};
 
 use crate::admin::cluster_with_alice;
 use crate::{TIMEOUT, within};
@@ -110,6 +112,7 @@ async fn new_value_keeps_the_tenure_and_outlasts_it() {
     let tenure = within(registration.registered()).await.unwrap();
     let value = async || client.get("nodes/a").await.unwrap().unwrap().value;
     server.inject(Fault::fail(ApplyError::Timeout).method("Txn")).unwrap();
+    server.inject(Fault::fail(ApplyError::NoSpace).method("Txn")).unwrap();
     registration.set_value("draining");
     harness::until("the value is written", async || value().await == "draining").await;
     assert!(!tenure.is_lost());
@@ -118,4 +121,49 @@ async fn new_value_keeps_the_tenure_and_outlasts_it() {
     within(tenure.lost()).await;
     within(registration.registered()).await.unwrap();
     assert_eq!(value().await, "draining");
+}
+
+#[tokio::test]
+async fn lock_that_exceeds_the_quota_leaves_no_key() {
+    let server = TestServer::start().await.unwrap();
+    let session = server.client().session(TTL).await.unwrap();
+    // Like etcd, apply the write that exceeds the quota, but respond with `NoSpace`.
+    server.inject(Fault::lose_response_with(ApplyError::NoSpace).method("Txn")).unwrap();
+    assert_eq!(within(session.lock("lock")).await.unwrap_err().kind(), ErrorKind::NoSpace);
+    assert_eq!(server.client().prefix("lock/").count().await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn lock_survives_refused_reads_and_a_lost_response_to_its_release() {
+    let server = TestServer::start().await.unwrap();
+    let session = server.client().session(TTL).await.unwrap();
+    let of_balancer = Error::Refused { code: tonic::Code::Unimplemented as i32, message: "no route".into() };
+    // The last fault has no effect; it shows that the key is read again after both refusals.
+    for fault in [Fault::fail(ApplyError::PermissionDenied), Fault::fail(of_balancer), Fault::delay(Duration::ZERO)] {
+        server.inject(fault.method("Range").prefix("lock/")).unwrap();
+    }
+    let lock = within(session.lock("lock")).await.unwrap();
+    assert_eq!(lock.session().lease(), session.lease());
+    harness::until("the key is read", async || server.pending_faults() == 0).await;
+    assert!(lock.lost().now_or_never().is_none());
+
+    server.inject(Fault::lose_response().method("Txn")).unwrap();
+    within(lock.unlock()).await.unwrap();
+    assert_eq!(server.client().prefix("lock/").count().await.unwrap(), 0);
+}
+
+#[tokio::test]
+#[allow(deprecated, reason = "the former names are the subject")]
+async fn former_names_return_the_held_condition() {
+    let server = TestServer::start().await.unwrap();
+    let session = server.client().session(TTL).await.unwrap();
+    let lock = within(session.lock("lock")).await.unwrap();
+    assert_eq!(lock.is_held(), lock.held_condition());
+
+    let leadership = within(session.election("election").campaign("")).await.unwrap();
+    assert_eq!(leadership.is_held(), leadership.held_condition());
+
+    let registration = server.client().register("nodes/a", "", TTL);
+    let tenure = within(registration.registered()).await.unwrap();
+    assert_eq!(tenure.is_held(), tenure.held_condition());
 }

@@ -11,7 +11,7 @@ use quorate::testing::{Fault, TestServer};
 use quorate::{ApplyError, Client, Error, ErrorKind};
 
 use crate::admin::cluster_with_alice;
-use crate::{put, text};
+use crate::{put, text, within};
 
 fn number(value: Option<&[u8]>) -> i64 {
     value.map_or(0, |value| std::str::from_utf8(value).unwrap().parse().unwrap())
@@ -224,4 +224,40 @@ async fn failure_before_any_write_has_a_known_outcome() {
         });
         assert_eq!(failed.await.unwrap_err().kind(), ErrorKind::Unavailable, "step {step}");
     }
+}
+
+#[tokio::test]
+async fn commit_to_a_full_store_has_an_unknown_outcome_if_the_marker_is_unreadable() {
+    let server = TestServer::start().await.unwrap();
+    server.inject(Fault::lose_response_with(ApplyError::NoSpace).method("Txn")).unwrap();
+    server.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix("quorate-transaction/")).unwrap();
+    assert_eq!(server.client().update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(counter(server.client()).await, 1);
+}
+
+#[tokio::test]
+async fn lost_commit_is_not_settled_across_a_restore() {
+    let server = &TestServer::start().await.unwrap();
+    put(server.client(), "counter", "1").await;
+    let failed = server.client().transact(|transaction| async move {
+        transaction.get("counter").await?;
+        transaction.put("counter", "2");
+        server.reset().await?;
+        server.inject(Fault::fail(ApplyError::Timeout).method("Txn").prefix("counter"))
+    });
+    assert_eq!(within(failed).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(counter(server.client()).await, 0);
+}
+
+#[tokio::test]
+async fn listing_omits_the_attempts_own_deletions() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    put(client, "a/1", "1").await;
+    put(client, "a/2", "2").await;
+    let committed = client.transact(|transaction| async move {
+        transaction.delete("a/1");
+        transaction.list("a/").await
+    });
+    assert_eq!(text(&committed.await.unwrap().value), "a/2=2");
 }

@@ -288,6 +288,7 @@ mod tests {
         let parse = |value: &str| timeout(&HeaderMap::from_iter([(HeaderName::from_static("grpc-timeout"), value.parse().unwrap())]));
         assert_eq!(parse("1S"), Ok(Some(Duration::from_secs(1))));
         assert_eq!(parse("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3600))));
+        assert_eq!(parse("2M"), Ok(Some(Duration::from_secs(120))));
         assert_eq!(parse("20u"), Ok(Some(Duration::from_micros(20))));
         assert_eq!(parse("0n"), Ok(Some(Duration::ZERO)));
         for wrong in ["", "S", "1", "1s", "-1S", "1.5S", "123456789S", "xyz"] {
