@@ -392,6 +392,13 @@ impl EmbedConfig {
         if !self.addr.is_empty() {
             return invalid("KV_ADDR is set, but KV_BACKEND is embedded; unset it, or set KV_BACKEND=etcd");
         }
+        if self.data_dir.as_os_str().is_empty() {
+            return invalid("KV_DATA_DIR is empty; name a directory");
+        }
+        if self.wal_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
+            return invalid("KV_WAL_DIR is empty; name a directory, or leave it out");
+        }
+
         tls::validate(self)?;
         self.member().validate()?;
 
@@ -412,13 +419,6 @@ impl EmbedConfig {
         }
         if let Some(port) = self.health_port.filter(|port| [self.client_port, self.peer_port].contains(port)) {
             return invalid(format!("KV_HEALTH_PORT is {port}, the same as KV_CLIENT_PORT or KV_PEER_PORT; change one of them"));
-        }
-
-        if self.data_dir.as_os_str().is_empty() {
-            return invalid("KV_DATA_DIR is empty; name a directory");
-        }
-        if self.wal_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
-            return invalid("KV_WAL_DIR is empty; name a directory, or leave it out");
         }
 
         self.validate_join()

@@ -58,6 +58,9 @@ fn errors_name_the_invalid_setting() {
         (&[("JOIN", "10.0.0.1"), here, ("KV_CERT_LIFETIME", "59s")], "KV_CERT_LIFETIME is \"59s\"; it must be 1m or more"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PREVIOUS_TOKEN", "hunter2")], "KV_PREVIOUS_TOKEN is set, and KV_TOKEN is not"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_TLS_MODE", "prepare")], "KV_TLS_MODE is set, and KV_TOKEN is not"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_TLS_MODE", "always")], "KV_TLS_MODE is \"always\"; it must be auto, prepare or required"),
+        (&[("JOIN", "127.0.0.1"), ("KV_MIRROR", "/a"), ("KV_MIRROR_MAX_BYTES", "0")], "KV_MIRROR_MAX_BYTES is 0"),
+        (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "127.0.0.1:5706"), ("KV_MIRROR", "/a")], "where this node serves its mirror"),
         (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "0.0.0.0")], "ADVERTISE_IP is 0.0.0.0"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_SERVERS", "2")], "KV_SERVERS is \"2\""),
         (&[("JOIN", "10.0.0.1,10.0.0.2"), here, ("KV_SERVERS", "3")], "KV_SERVERS is 3, but JOIN has 2 entries"),
@@ -144,6 +147,7 @@ fn errors_name_the_invalid_tls_setting() {
         (&[join, here, ("KV_TOKEN", "a secret of 23 bytes...")], "KV_TOKEN is too short for TLS"),
         (&[join, here, ca, cert, key, ("KV_TLS_MODE", "required")], "KV_TLS_MODE is for certificates from KV_TOKEN"),
         (&[join, here, ("KV_TOKEN", "a secret of 24 bytes...."), ("KV_PREVIOUS_TOKEN", "short")], "KV_PREVIOUS_TOKEN is too short"),
+        (&[join, here, ("KV_TOKEN", "a secret"), ("KV_TLS_MODE", "required"), ("KV_PLAINTEXT", "true")], "KV_TLS_MODE is required, and"),
         (&[join, here, ("KV_PEER_TLS_CA", "x")], "KV_PEER_TLS_CA is set, and KV_TLS_CA is not"),
         (&[join, here, ca, cert, key, ("KV_PEER_TLS_CERT", "x")], "KV_PEER_TLS_CERT is set, and KV_PEER_TLS_KEY is not"),
         (&[join, here, ca, cert, key, ("KV_PEER_TLS_KEY", "x")], "KV_PEER_TLS_KEY is set, and KV_PEER_TLS_CERT is not"),
@@ -350,6 +354,45 @@ fn server_settings_are_validated() {
     (config.server.name, config.server.wal_dir) = ("a=b".into(), Some("elsewhere".into()));
     config.validate().unwrap();
     assert_eq!(config.member().wal_dir, None);
+}
+
+#[test]
+fn invalid_fields_from_a_program_are_refused() {
+    let error = |change: fn(&mut EmbedConfig)| {
+        let mut config = from(&[("JOIN", "127.0.0.1"), ("KV_PLAINTEXT", "true")]).unwrap();
+        change(&mut config);
+        config.validate().unwrap_err().to_string()
+    };
+    for (got, want) in [
+        (error(|config| config.data_dir = PathBuf::new()), "KV_DATA_DIR is empty"),
+        (error(|config| config.wal_dir = Some(PathBuf::new())), "KV_WAL_DIR is empty"),
+        (error(|config| config.join.push(String::new())), "there is an empty entry"),
+        (error(|config| config.join = (1..=65).map(|port| format!("127.0.0.1:{port}")).collect()), "JOIN has 65 entries"),
+    ] {
+        assert!(got.contains(want), "{got}, wanted {want}");
+    }
+}
+
+#[test]
+fn oversized_token_file_is_refused_and_not_truncated() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let vars = [("JOIN", "127.0.0.1"), ("KV_TOKEN_FILE", file.path().to_str().unwrap())];
+    std::fs::write(file.path(), "x".repeat(4097)).unwrap();
+    let got = refused(&vars);
+    assert!(got.contains("KV_TOKEN_FILE cannot be used; it is larger than 4096 bytes"), "{got}");
+}
+
+#[cfg(feature = "cli")]
+#[test]
+fn command_finds_the_health_port_where_the_node_listens() {
+    let url = |more: &[(&str, &str)]| {
+        let config = from(&[&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e")], more].concat()).unwrap();
+        config.health_url().map(|url| url.to_string())
+    };
+    let port = ("KV_HEALTH_PORT", "8");
+    assert_eq!(url(&[]), None);
+    assert_eq!(url(&[port, ("KV_LISTEN_IP", "0.0.0.0")]).unwrap(), "http://127.0.0.1:8");
+    assert_eq!(url(&[port, ("ADVERTISE_IP", "127.0.0.2")]).unwrap(), "http://127.0.0.2:8");
 }
 
 #[test]
