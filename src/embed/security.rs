@@ -199,3 +199,25 @@ pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: 
         _ => return Ok(()),
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::embed::bootstrap::paxos::{Ballot, Decision, NodeInfo, Unbound, node_info};
+
+    #[test]
+    fn accepted_proposal_fixes_the_transport() {
+        let check = |schemes: [&str; 2]| {
+            let founder = |(id, scheme)| NodeInfo { peer_url: format!("{scheme}://n{id}:1"), ..node_info(id) };
+            let decision = Decision { cluster: 1, founders: (1_u128..).zip(schemes).map(founder).collect() };
+            let unbound = Unbound { accepted: Some((Ballot { round: 1, by: NodeId(1) }, decision)), ..Unbound::default() };
+            check_transport(&EmbedConfig::default(), &NodeState::Unbound(unbound), false)
+        };
+
+        let error = check(["https", "https"]).unwrap_err().to_string();
+        assert!(error.contains("was bootstrapped in TLS (https://n1:1)"), "{error}");
+        check(["http", "http"]).unwrap();
+        // During a move to TLS, the node reaches some of the servers.
+        check(["https", "http"]).unwrap();
+    }
+}

@@ -341,4 +341,35 @@ mod tests {
             }
         }
     }
+
+    fn identity(config: &Config) -> Identity {
+        dir::identity_in(&member_dir(config)).unwrap().unwrap()
+    }
+
+    /// Another disk may be mounted between a decision and its execution.
+    #[test]
+    fn unexpected_member_is_neither_deleted_nor_overwritten() {
+        let recovery = Recovery::stage(false);
+        let config = &recovery.config;
+        let found = identity(config);
+        let expected = Identity { member_id: found.member_id ^ 1, ..found.clone() };
+
+        discard(config, &expected).unwrap();
+        let error = create(config, expected).unwrap_err().to_string();
+        assert!(error.contains("has appeared during the start"), "{error}");
+        assert_eq!(read(config).unwrap(), Content::Member(found));
+        assert!(!is_first_start(config));
+    }
+
+    /// An empty directory would allow the bootstrap of a second cluster.
+    #[test]
+    fn directory_with_former_data_is_not_empty_after_a_discard() {
+        let recovery = Recovery::stage(false);
+        let config = &recovery.config;
+        install_staged(config).unwrap();
+
+        discard(config, &identity(config)).unwrap();
+        assert_eq!(read(config).unwrap(), Content::Removed);
+        assert!(former_members(config).unwrap().iter().any(|dir| dir.cluster_id().unwrap() == Some(recovery.old)));
+    }
 }

@@ -12,7 +12,8 @@ use harness::nodes::{get, places, put, start, start_all, start_replaced, stop_al
 use harness::ports::free_port;
 use harness::{TIMEOUT, until};
 use quorate::Error;
-use quorate::embed::{Access, EmbedConfig, Node, Role, Servers};
+use quorate::embed::admin::Admin;
+use quorate::embed::{Access, Backend, EmbedConfig, Node, Role, Servers};
 
 use crate::common::{named_config, start_process};
 
@@ -410,6 +411,42 @@ async fn dead_server_is_replaced_automatically() {
     stop_all(nodes).await;
     let seen = memberships(&long_timeouts[0]);
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
+}
+
+/// The founders share a host name, as several nodes on one machine do.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn ambiguous_and_inapplicable_requests_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut configs = configs(dir.path(), 3, 0);
+    for config in &mut configs {
+        config.hostname = "twin".into();
+    }
+    let nodes = start_all(&configs).await;
+    for node in &nodes {
+        until("the members have distinct names", async || voters(node).iter().filter(|name| name.starts_with("twin-")).count() == 3).await;
+    }
+
+    let admin = Admin::new(&configs[0]).unwrap();
+    until_refused("Ambiguous", async || nodes[0].remove("twin").await).await;
+    until_refused("Ambiguous", async || admin.drain("twin").await).await;
+    until_refused("NotANode", async || admin.drain("stranger").await).await;
+    until_refused("NoOwnCa", async || admin.rotate_ca().await).await;
+    let server = admin.nodes().await.unwrap().remove(0).id;
+    until_refused("NotAClient", async || admin.revoke_credentials(&server, true).await.map(drop)).await;
+
+    // The same cluster serves as an external etcd.
+    let mut external = EmbedConfig::default();
+    external.data_dir = dir.path().join("external");
+    external.backend = Backend::Etcd;
+    external.addr = vec![format!("http://127.0.0.1:{}", configs[0].client_port).parse().unwrap()];
+    let guest = Node::start(external.clone()).await.unwrap();
+    until_refused("NotEmbedded", async || guest.remove(&at(&configs[1])).await).await;
+    until_refused("NotEmbedded", async || Admin::new(&external).map(drop)).await;
+    guest.shutdown().await.unwrap();
+
+    assert_eq!(voters(&nodes[0]).len(), 3);
+    stop_all(nodes).await;
 }
 
 /// Any node can request the removal, as long as the remaining servers have a quorum.

@@ -301,6 +301,15 @@ mod tests {
     }
 
     #[test]
+    fn unknown_role_or_state_is_refused_despite_a_valid_checksum() {
+        for (kind, role, is_valid) in [("bound", "client", true), ("bound", "witness", false), ("paused", "client", false)] {
+            let state = json!({ kind: { "role": role, "cluster": hex(3), "founders": [], "servers": [], "as_of": 5 } });
+            let text = seal(Map::from_iter([("format".to_owned(), 1.into()), ("node".to_owned(), hex(9)), ("state".to_owned(), state)]));
+            assert_eq!(decode(Path::new(FILE), text.as_bytes()).is_ok(), is_valid, "{kind}, {role}");
+        }
+    }
+
+    #[test]
     fn reads_the_file_of_a_host_that_preserves_the_order_of_keys() {
         let state = states().swap_remove(4);
         let fields = format!("{{\n  \"state\": {},\n  \"node\": {},\n  \"format\": 1", state_to_json(&state), hex(9));

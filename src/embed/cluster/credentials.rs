@@ -161,4 +161,16 @@ mod tests {
         assert!(!is_reported(&[Credentials { is_revoked: true, ..issued(1, 366) }], 345));
         assert!(!is_reported(&[issued(344, 345)], 345));
     }
+
+    #[test]
+    fn only_unexpired_entries_count_towards_the_limit() {
+        let mut ledger = Ledger::default();
+        ledger.insert("a".into(), Credentials::revocation(0, Duration::from_secs(10)));
+        ledger.insert("b".into(), Credentials::revocation(0, Duration::from_secs(20)));
+        let check_at = |seconds| ledger.check_room(2, SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+
+        let error = check_at(10).unwrap_err().to_string();
+        assert!(error.contains("2 unexpired credentials and revocations"), "{error}");
+        check_at(11).unwrap();
+    }
 }

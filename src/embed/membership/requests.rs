@@ -75,8 +75,8 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
     let address = address(name, port).unwrap_or_default();
     let nodes = node.member_nodes();
     let is_meant = |member: &&Member| {
-        // `name` is either the whole node id, or the member's name without the suffix that releases up to 0.1.1 appended to some names: a
-        // dash and the first 8 characters of the node id.
+        // `name` is either the whole node id, or the member's name without the suffix that founders get if their host names are not
+        // unique: a dash and the first 8 characters of the node id.
         let is_node = |node: &NodeId| node.to_string() == name || member.name == format!("{name}-{:.8}", node.to_string());
         let is_at_address = member.peer_urls.iter().any(|url| host_port(url) == address);
         member.name == name || format!("{:x}", member.id) == name || is_at_address || nodes.get(&member.id).is_some_and(is_node)

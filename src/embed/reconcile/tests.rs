@@ -187,6 +187,19 @@ fn stalled_new_voter_is_replaced_and_comes_last() {
 }
 
 #[test]
+fn stalled_new_voter_is_reported_if_no_client_can_replace_it() {
+    let mut leader = Leader::new(3, &[]);
+    leader.observed.servers[2].problem = Some("it is still fetching the data");
+    leader.observed.servers[2].lag = Some(Lag::Stalled);
+    assert_eq!(leader.next_step(), None);
+
+    let Plan { assessment, wanted, .. } = leader.plan();
+    assert!(assessment.is_at_risk);
+    assert!(assessment.pending.contains("fetching the data, and no client can replace it"), "{}", assessment.pending);
+    assert_eq!(wanted.unwrap().0, "n3 (3)");
+}
+
+#[test]
 fn stalled_new_voter_is_left_to_an_operator_without_replace_after() {
     let mut leader = Leader::new(3, &[4]);
     leader.desired.replace_after = None;

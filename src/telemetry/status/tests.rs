@@ -3,6 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::samples::{INTERVAL, RecentSamples, Timed, Totals};
 use super::*;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
+use crate::telemetry::metrics::backups::Shipping;
 
 mod remedies;
 
@@ -173,6 +174,30 @@ fn full_store_is_blamed_on_the_limit_that_is_near() {
 fn flags_on_the_page_do_not_break() {
     let status = Status { health: LocalHealth::of_client(alarm(AlarmType::Corrupt, 1)), ..healthy() };
     assert!(status.to_html(false).contains(r#"<code>etcdctl alarm disarm <span class="flag">--endpoints</span> http://n2:1</code>"#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_shows_the_progress_of_continuous_backups() {
+    let since = Some(Instant::now());
+    tokio::time::advance(Duration::from_secs(3)).await;
+    for (saved_revision, unsaved_since, want) in [
+        (0, None, "No write is saved yet."),
+        (7, None, "All writes are saved, up to revision 7."),
+        (7, since, "Writes are saved up to revision 7. The oldest unsaved one is 3 s old."),
+    ] {
+        let shipping = Some(Shipping { saved_revision, unsaved_since, ..Shipping::new(Duration::from_secs(1)) });
+        let page = Status { backups: Some(BackupState { shipping, ..BackupState::default() }), ..healthy() }.to_html(false);
+        assert!(page.contains(want), "{page}");
+    }
+}
+
+#[test]
+fn page_refreshes_only_on_request() {
+    for refreshes in [false, true] {
+        let page = healthy().to_html(refreshes);
+        assert_eq!(page.contains(r#"http-equiv="refresh""#), refreshes);
+        assert_eq!(page.contains("Stop refreshing"), refreshes);
+    }
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::telemetry::metrics::backups::Shipping;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mode {
