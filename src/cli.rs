@@ -188,10 +188,9 @@ pub fn parse(
 ) -> Result<Action> {
     match parse_invocation(args, env, read_file)? {
         Invocation::Action(Action::Run(run)) => run.check_plain_server().map(|()| Action::Run(run)),
-        Invocation::Cluster(_) => Err(Error::Config("the command cluster is available only in the binary".into())),
         Invocation::Action(action) => Ok(action),
         _ => Err(Error::Config(
-            "the commands status, usage, top, embed, node, grpc-proxy and test-server are available only in the binary".into(),
+            "the commands status, usage, top, embed, node, cluster, grpc-proxy and test-server are available only in the binary".into(),
         )),
     }
 }

@@ -97,9 +97,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
     fn admit(&self, hello: &Hello) -> Result<(), Status>;
 
     /// Checks that the certificate of a new stream is valid for its sender.
-    fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status> {
-        certificate.check_member(hello.from).map_err(Status::permission_denied)
-    }
+    fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status>;
 
     /// The incarnation that another member has published. It identifies that member's data directory.
     fn incarnation(&self, id: u64) -> Option<u64>;

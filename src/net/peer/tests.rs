@@ -28,6 +28,10 @@ impl Handler for Member {
         if self.refuses.load(Ordering::Relaxed) { Err(Status::failed_precondition("removed")) } else { Ok(()) }
     }
 
+    fn check_certificate(&self, _: &Hello, _: &ClientCertificate) -> Result<(), Status> {
+        Ok(())
+    }
+
     fn incarnation(&self, _: u64) -> Option<u64> {
         None
     }
