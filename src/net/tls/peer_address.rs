@@ -177,4 +177,18 @@ mod tests {
         assert_eq!((check(&["m1.peers.test"], 1).await, check(&["*.test"], 2).await), (Ok(()), Ok(())));
         assert!(check(&["m3.peers.test"], 3).await.unwrap_err().contains("timed out"));
     }
+
+    #[tokio::test]
+    async fn last_match_is_forgotten_once_dns_denies_it() {
+        let peers = PeerAddresses::default();
+        let server = NameServer::start(Behavior::default()).await;
+        assert_eq!(check_names(&peers, &server, &["m1.peers.test"], 1).await, Ok(()));
+
+        let emptied = NameServer::start(Behavior { has_zone: false, ..Behavior::default() }).await;
+        assert!(check_names(&peers, &emptied, &["m1.peers.test"], 1).await.unwrap_err().contains("does not match"));
+
+        emptied.fall_silent();
+        tokio::time::pause();
+        assert!(check_names(&peers, &emptied, &["m1.peers.test"], 1).await.unwrap_err().contains("timed out"));
+    }
 }

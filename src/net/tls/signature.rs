@@ -193,3 +193,31 @@ fn verify_large_rsa(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, messag
         Algorithm::Ecdsa(_) | Algorithm::Ed25519 => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use x509_parser::pem::Pem;
+
+    use super::*;
+
+    #[test]
+    fn rsa_signature_is_valid_only_for_its_message_and_key_type() {
+        let hashes = [Hash::Sha256, Hash::Sha384, Hash::Sha512];
+        let algorithms: Vec<_> = hashes.into_iter().flat_map(|hash| [Algorithm::Pkcs1(hash), Algorithm::Pss(hash)]).collect();
+        let cases = algorithms.iter().map(|algorithm| (8200, *algorithm)).chain([(2048, Algorithm::Pss(Hash::Sha384))]);
+        let mut blocks = Pem::iter_from_buffer(include_bytes!("rsa_certificates.pem"));
+        for (size, algorithm) in cases {
+            let block = blocks.next().unwrap().unwrap();
+            let certificate = block.parse_x509().unwrap();
+            let key = certificate.public_key();
+            let message: &[u8] = certificate.tbs_certificate.as_ref();
+            let signature: &[u8] = &certificate.signature_value.data;
+            assert_eq!(KeyKind::of(key), Some(KeyKind::Rsa(size)));
+            assert_eq!(Algorithm::of_certificate(&certificate.signature_algorithm), Some(algorithm));
+
+            assert!(verify(key, algorithm, message, signature), "{size} {algorithm:?}");
+            assert!(!verify(key, algorithm, &message[1..], signature), "{size} {algorithm:?}");
+            assert!(!verify(key, Algorithm::Ed25519, message, signature), "{size} {algorithm:?}");
+        }
+    }
+}

@@ -69,6 +69,23 @@ async fn common_name_comes_from_the_client_certificate() {
     assert_eq!(Acceptor::client_certificate(&stream.unwrap()).map(|certificate| certificate.name.clone()), None);
 }
 
+#[tokio::test]
+async fn cipher_suites_restrict_only_tls12() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("a CA");
+    let mut config = config(dir.path(), &ca);
+    // The first is Go's short name of a suite that the client does not prefer. The second is accepted, but not supported.
+    config.cipher_suites = vec!["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305".into(), "TLS_RSA_WITH_AES_128_CBC_SHA".into()];
+    let client = client_of(dir.path(), &dir.path().join("ca.crt"), Some(&ca.sign("alice", &[])));
+    for (newest, want) in [(Some(crate::config::TlsVersion::V1_2), "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"), (None, "TLS13_")] {
+        config.tls_max_version = newest;
+        let acceptor = Tls::open(&config).unwrap().client.unwrap();
+        let (stream, _) = shake(&acceptor, &client).await;
+        let suite = stream.unwrap().get_ref().1.negotiated_cipher_suite().unwrap().suite();
+        assert!(suite.as_str().unwrap().starts_with(want), "{suite:?}");
+    }
+}
+
 /// A self-signed certificate in the CA file is accepted, for its own host and purpose.
 #[tokio::test]
 async fn trusted_self_signed_certificate_is_accepted() {
