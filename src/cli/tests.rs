@@ -175,6 +175,7 @@ fn standalone_settings_are_checked_together() {
         ("--restore=auto --backup-store=b", "initial-cluster-state"),
         ("--restore=auto --initial-cluster-state=auto", "backup-store"),
         ("--backup-continuous=5s", "backup-store"),
+        ("--root-password-reset", "needs the new password"),
         ("--backup-store=b --backup-schedule=noon", "noon"),
         ("--initial-cluster-state=auto --discovery-srv=example.org", "discovery"),
         ("test-server -- --root-password=secret", "root password"),
@@ -182,6 +183,70 @@ fn standalone_settings_are_checked_together() {
         let error = invocation(line).err().unwrap().to_string();
         assert!(error.contains(culprit), "{line}: {error}");
     }
+}
+
+#[test]
+fn conflicting_flags_of_commands_are_rejected() {
+    for (line, culprit) in [
+        ("restore b --data-dir=d --latest --to-revision=5", "name different states"),
+        ("import e --data-dir=d --latest", "use them with `quorate restore`"),
+        ("grpc-proxy start --resolver-ttl=5", "set both or neither"),
+        ("grpc-proxy start --resolver-ttl=5 --resolver-prefix=p --advertise-client-url=", "name the address to register"),
+    ] {
+        let error = invocation(line).err().unwrap().to_string();
+        assert!(error.contains(culprit), "{line}: {error}");
+    }
+}
+
+#[test]
+fn parse_refuses_commands_of_the_binary() {
+    for line in ["embed", "node list"] {
+        let error = parse(words(line).into_iter().map(OsString::from), [], |_| unreachable!()).unwrap_err().to_string();
+        assert!(error.contains("available only in the binary"), "{line}: {error}");
+    }
+}
+
+#[test]
+fn manual_page_has_a_section_for_each_runnable_command() {
+    let Ok(Invocation::Action(Action::Print(page))) = invocation("man") else { panic!("not a text") };
+    let sections: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix(".SH ")).collect();
+    for title in ["NAME", "SYNOPSIS", "OPTIONS", "QUORATE STATUS", "QUORATE BACKUP SAVE", "QUORATE NODE LIST", "SEE ALSO"] {
+        assert_eq!(sections.iter().filter(|section| **section == title).count(), 1, "{title} in {sections:?}");
+    }
+    assert!(!sections.iter().any(|section| *section == "QUORATE BACKUP" || section.contains("HELP")), "{sections:?}");
+}
+
+#[test]
+fn utf16_file_is_decoded_in_both_byte_orders() {
+    let units = || "\u{feff}name: zürich\n".encode_utf16();
+    for bytes in [units().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(), units().flat_map(u16::to_be_bytes).collect()] {
+        let Ok(Action::Run(run)) = parse(["--config-file=x".into()], [], |_| Ok(bytes)) else { panic!("not a server") };
+        assert_eq!(run.config.name, "zürich");
+    }
+}
+
+#[test]
+fn file_value_of_the_wrong_type_names_the_expected_form() {
+    let parse_file = |text: &str| parse(["--config-file=x".into()], [], |_| Ok(text.as_bytes().to_vec()));
+    for (text, expected) in [
+        ("quota-backend-bytes: true", "a size such as 512Mi"),
+        ("grpc-keepalive-interval: 1.5", "a duration such as 5m30s"),
+        ("auto-compaction-retention: [1]", "a string such as 5m"),
+        ("listen-client-urls: {a: b}", "a comma-separated string"),
+    ] {
+        let error = parse_file(text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+
+    let Ok(Action::Run(run)) = parse_file("quota-backend-bytes: 512Mi") else { panic!("not a server") };
+    assert_eq!(run.config.quota_backend_bytes, 512 << 20);
+}
+
+#[test]
+fn negative_retention_turns_compaction_off() {
+    let Ok(Invocation::Action(Action::Run(run))) = invocation("--auto-compaction-retention=-5m") else { panic!("not a server") };
+    assert_eq!(run.config.auto_compaction().unwrap(), None);
+    assert!(run.notes.iter().any(|note| note.is_warning && note.text.starts_with("auto-compaction-retention is")));
 }
 
 #[test]

@@ -63,6 +63,12 @@ fn errors_name_the_setting_and_its_value() {
         (|c| c.auto_compaction_retention = "-5".into(), "auto-compaction-retention is \"-5\""),
         (|c| c.threads = THREADS_MAX + 1, "threads is 257"),
         (|c| c.name = "a".repeat(1025), "name is 1025 bytes long"),
+        (
+            |c| c.advertise_client_urls = (1000..1400).map(|port| url(&format!("http://a:{port}"))).collect(),
+            "advertise-client-urls is 5200 bytes long",
+        ),
+        (|c| (c.compact_hash_check, c.compact_hash_check_time) = (true, Duration::ZERO), "compact-hash-check-time is 0s"),
+        (|c| c.discovery.request_timeout = Duration::ZERO, "discovery-request-timeout is 0 s"),
     ];
     for (change, want) in cases {
         let mut config = Config::default();

@@ -220,6 +220,102 @@ fn member_and_node_ping_watchdog() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn proxy_notifies_an_abstract_socket_and_stops_on_a_signal() {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+    let dir = tempfile::tempdir().unwrap();
+    let (_member, _stderr, lines) = start(quorate(dir.path(), &[]));
+    let ready: serde_json::Value = serde_json::from_str(lines.last().unwrap()).unwrap();
+    let endpoint = ready["clients"].as_str().unwrap().trim_matches(['[', ']']);
+
+    // The path of the temporary directory is a name that no other test uses.
+    let name = dir.path().to_str().unwrap();
+    let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name).unwrap()).unwrap();
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+    let next_notification = || {
+        let mut state = [0; 64];
+        let len = socket.recv(&mut state).unwrap();
+        String::from_utf8(state[..len].to_vec()).unwrap()
+    };
+
+    let mut command = quorate(dir.path(), &["grpc-proxy", "start", "--listen-addr=127.0.0.1:0", "--endpoints", endpoint]);
+    let mut proxy = Process::start(command.env("NOTIFY_SOCKET", format!("@{name}")));
+    assert_eq!(next_notification(), "READY=1");
+    proxy.signal(Signal::TERM);
+    assert_eq!(next_notification(), "STOPPING=1");
+    assert_eq!(proxy.wait().code(), Some(0));
+}
+
+#[test]
+fn node_reads_its_log_settings_from_variables() {
+    let dir = tempfile::tempdir().unwrap();
+    let etcd = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let node = || {
+        let mut command = quorate(dir.path(), &["embed"]);
+        command.env("KV_BACKEND", "etcd").env("KV_ADDR", etcd.local_addr().unwrap().to_string());
+        command
+    };
+    for (name, value) in [("LOG_LEVEL", "loud"), ("LOG_FORMAT", "xml"), ("KV_LOG_FILTER", "quorate=loud")] {
+        let (code, _, stderr) = outcome(node().env(name, value));
+        assert_eq!(code, 2, "{stderr}");
+        assert!(stderr.contains(name) && stderr.contains(value), "{stderr}");
+    }
+
+    // The filter takes precedence over the level.
+    let mut child = Process::start(node().envs([("LOG_LEVEL", "Warning"), ("LOG_FORMAT", "console"), ("LOG_FILTER", "quorate=info")]));
+    let mut lines = BufReader::new(child.child().stderr.take().unwrap()).lines();
+    let line = lines.next().unwrap().unwrap();
+    assert!(line.contains("\tinfo\t"), "{line}");
+}
+
+#[test]
+fn commands_explain_that_nodes_with_an_etcd_backend_store_no_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let etcd = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for (name, cause) in [("status", "only at KV_HEALTH_PORT"), ("usage", "the nodes store no data")] {
+        let mut command = quorate(dir.path(), &[name, "--data-dir=."]);
+        let (code, _, stderr) = outcome(command.env("KV_BACKEND", "etcd").env("KV_ADDR", etcd.local_addr().unwrap().to_string()));
+        assert_eq!(code, 2, "{stderr}");
+        assert!(stderr.contains(cause), "{stderr}");
+    }
+}
+
+#[test]
+fn status_explains_the_response_of_another_server() {
+    use std::io::Write;
+    for (status, cause) in
+        [("404 Not Found", "it has no status page"), ("502 Bad Gateway", "HTTP 502 Bad Gateway: text"), ("200 OK", "not JSON")]
+    {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoints = format!("--endpoints=http://{}", listener.local_addr().unwrap());
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            assert!(BufReader::new(&stream).lines().any(|line| line.unwrap().is_empty()));
+            stream.write_all(format!("HTTP/1.1 {status}\r\nContent-Length: 4\r\n\r\ntext").as_bytes()).unwrap();
+        });
+        let (code, _, stderr) = run(&["status", &endpoints]);
+        assert_eq!(code, 2, "{stderr}");
+        assert!(stderr.contains(cause), "{stderr}");
+        server.join().unwrap();
+    }
+}
+
+#[test]
+fn empty_backup_store_is_listed_and_fails_the_check() {
+    let store = tempfile::tempdir().unwrap();
+    let path = store.path().to_str().unwrap();
+    let (_, stdout, stderr) = run(&["backup", "list", path]);
+    assert!(stdout.starts_with("there are no backups\n"), "{stdout}{stderr}");
+
+    let (code, stdout, stderr) = run(&["backup", "check", path, "--json"]);
+    assert_eq!(code, 1, "{stderr}");
+    let report: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(report["ok"], false);
+    assert!(report["error"].is_string(), "{report}");
+}
+
+#[test]
 fn saturated_metrics_port_does_not_block_peers() {
     use std::io::Write;
     use std::os::unix::net::UnixStream;

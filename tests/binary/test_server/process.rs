@@ -55,6 +55,12 @@ fn control_api_refuses_web_pages_and_explains_mistakes() {
         ("POST", "/expire", "Host: 127.0.0.1", r#"{"key": "a"}"#, 400, "with a lease"),
         ("POST", "/partition", "Host: 127.0.0.1", r#"{"members": [0]}"#, 400, "both sides"),
         ("POST", "/faults", "Host: 127.0.0.1", r#"{"end_streams": true}"#, 400, "needs"),
+        ("POST", "/faults", "Host: 127.0.0.1", "{}", 400, "a fault needs"),
+        ("POST", "/faults", "Host: 127.0.0.1", r#"{"delay_seconds": 1, "member": 1}"#, 400, "from 0 to 0"),
+        ("POST", "/faults", "Host: 127.0.0.1", r#"{"lose_response": true, "method": "Watch"}"#, 400, "is a stream"),
+        ("POST", "/faults", "Host: 127.0.0.1", r#"{"end_streams": true, "error": "no leader", "method": "Put"}"#, 400, "open streams"),
+        ("POST", "/advance", "Host: 127.0.0.1", "{}", 400, "needs the field"),
+        ("POST", "/expire", "Host: 127.0.0.1", "{}", 400, "needs either"),
         ("POST", "/stop", "Host: 127.0.0.1", r#"{"member": 1}"#, 400, "from 0 to 0"),
     ] {
         let answer = http1::request(server.control_address(), &format!("{method} {path} HTTP/1.1\r\n{headers}"), body).unwrap();

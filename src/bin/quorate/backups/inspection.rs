@@ -115,3 +115,38 @@ pub fn as_json(found: &Inspection, saved: Option<&Path>) -> String {
     });
     format!("{report}\n")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_lists_losses_with_escaped_and_abridged_keys() {
+        let mut salvage = Salvage::default();
+        salvage.lost_records = 3;
+        salvage.lost_revisions = vec![4..=5, 9..=9];
+        salvage.lost_metadata = 1;
+        salvage.damaged_keys = vec!["a\nb".into()];
+        salvage.possibly_stale_keys = (0..12).map(|number| number.to_string().into()).collect();
+        let lines: Vec<String> = losses(&salvage).iter().map(|(label, text)| format!("{label}: {text}")).collect();
+        let expected = [
+            "LOST: records: 3, in revisions 4 to 5, 9 to 9",
+            "LOST: leases, users, roles or settings: 1; check `etcdctl auth status`",
+            r"damaged keys: a\nb",
+            "maybe stale: 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, and 2 more (see --json)",
+        ];
+        assert_eq!(lines, expected);
+        assert!(losses(&Salvage::default()).is_empty());
+    }
+
+    #[test]
+    fn salvage_is_suggested_only_if_it_was_not_tried() {
+        let mut found = Inspection::default();
+        found.damage.push("the state is damaged".into());
+        for has_tried_salvage in [false, true] {
+            let text = as_text(&found, None, has_tried_salvage);
+            assert!(text.contains("from another member or from a backup"), "{text}");
+            assert_eq!(text.contains("--salvage"), !has_tried_salvage, "{text}");
+        }
+    }
+}
