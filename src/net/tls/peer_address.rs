@@ -179,16 +179,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_match_is_forgotten_once_dns_denies_it() {
-        let peers = PeerAddresses::default();
+    async fn last_match_is_forgotten_once_the_name_has_moved() {
         let server = NameServer::start(Behavior::default()).await;
-        assert_eq!(check_names(&peers, &server, &["m1.peers.test"], 1).await, Ok(()));
-
-        let emptied = NameServer::start(Behavior { has_zone: false, ..Behavior::default() }).await;
-        assert!(check_names(&peers, &emptied, &["m1.peers.test"], 1).await.unwrap_err().contains("does not match"));
-
-        emptied.fall_silent();
+        server.fall_silent();
         tokio::time::pause();
-        assert!(check_names(&peers, &emptied, &["m1.peers.test"], 1).await.unwrap_err().contains("timed out"));
+        let peers = PeerAddresses::default();
+        let check = async |hosts_file: &str| {
+            let hosts = Hosts { names: vec!["one".into()], addresses: Vec::new() };
+            peers.check(hosts, [10, 0, 0, 1].into(), || resolver(hosts_file, &[&server])).await
+        };
+        assert_eq!(check("10.0.0.1 one\n").await, Ok(()));
+        assert_eq!(check("10.0.0.1 other\n10.0.0.2 one\n").await, Err(r#"tls: "10.0.0.1" does not match any of DNSNames ["one"]"#.into()));
+        assert!(check("").await.unwrap_err().contains("timed out"));
     }
 }
