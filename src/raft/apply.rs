@@ -604,7 +604,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
 mod tests {
     use super::*;
     use crate::proto::etcdserverpb::request_op::Request;
-    use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+    use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
     use crate::raft::log_id;
     use crate::state::lease::{Lessor, LessorOptions};
     use crate::storage::history::HistoryOptions;
@@ -628,14 +628,21 @@ mod tests {
         applier.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap_err();
     }
 
-    /// Applies one command at a new member with this minimum TTL.
-    fn apply(min_ttl: i64, id: u64, op: command::Op) -> Outcome {
+    fn empty_state(min_ttl: i64) -> StateMachine {
         let (store, saved) = Store::open(Arc::new(Mem::new()), HistoryOptions::default(), &mut |_, _| {}).unwrap();
         let lessor = Lessor::new(LessorOptions { min_ttl, ..LessorOptions::default() });
         let clock = Arc::new(|| Duration::ZERO);
-        let machine = StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, clock, Duration::MAX, Arc::default()).unwrap();
+        StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, clock, Duration::MAX, Arc::default()).unwrap()
+    }
+
+    /// Applies one command at a new member with this minimum TTL.
+    fn apply(min_ttl: i64, id: u64, op: command::Op) -> Outcome {
+        apply_at(&empty_state(min_ttl), id, op)
+    }
+
+    fn apply_at(machine: &StateMachine, id: u64, op: command::Op) -> Outcome {
         let commands = vec![internal::Command { id, op: Some(op), ..Default::default() }];
-        let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal::new(commands)) };
+        let entry = RaftEntry { log_id: log_id(1, machine.current_index()), payload: EntryPayload::Normal(Proposal::new(commands)) };
         machine.apply_entry(&entry, true).unwrap().remove(0)
     }
 
@@ -672,5 +679,72 @@ mod tests {
         };
         assert!(matches!(outcome(UNCLAIMED_BYTES_MAX / 2), Ok(Reply::Txn(_))));
         assert!(matches!(outcome(UNCLAIMED_BYTES_MAX), Err(ApplyError::TimeoutLeaderFail)));
+    }
+
+    #[test]
+    fn full_entry_refuses_only_the_commands_that_read() {
+        let ops = [
+            command::Op::Put(PutRequest::new("first", "")),
+            command::Op::Txn(TxnRequest::new().then(PutRequest::new("refused", ""))),
+            command::Op::Put(PutRequest { prev_kv: true, ..PutRequest::new("refused", "") }),
+            command::Op::DeleteRange(DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::key("first") }),
+            command::Op::Put(PutRequest::new("second", "")),
+            command::Op::DeleteRange(DeleteRangeRequest::key("missing")),
+            command::Op::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }),
+        ];
+        let commands = ops.map(|op| internal::Command { op: Some(op), ..Default::default() });
+        for (pair_bytes, work) in [(ENTRY_RESPONSE_BYTES_MAX + 1, 0), (0, ENTRY_WORK_MAX + 1)] {
+            let machine = empty_state(2);
+            // The first command uses up the entry's allowance.
+            let outcomes = machine.apply_commands(&commands, true, None, |command, tally| {
+                tally.pair_bytes += pair_bytes;
+                tally.work += work;
+                machine.apply(command, 1, tally, None)
+            });
+            let errors: Vec<_> = outcomes.unwrap().into_iter().map(|outcome| outcome.err()).collect();
+            let refused = Some(ApplyError::TooManyRequests);
+            assert_eq!(errors, [None, refused, refused, refused, None, None, None]);
+            assert_eq!(machine.store().keys(), 2);
+        }
+    }
+
+    #[test]
+    fn delete_returns_its_pairs_to_a_claim_but_not_to_a_migration() {
+        let machine = empty_state(2);
+        let put_and_delete = |id| {
+            apply_at(&machine, 0, command::Op::Put(PutRequest::new("k", "v"))).unwrap();
+            let reply =
+                apply_at(&machine, id, command::Op::DeleteRange(DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::key("k") }));
+            assert_eq!(machine.store().keys(), 0);
+            reply.unwrap()
+        };
+        assert_eq!(put_and_delete(FROM_ETCD), DONE);
+
+        let claim = machine.claims.claim(77);
+        put_and_delete(77);
+        assert!(matches!(claim.take(), Some(Response::ResponseDeleteRange(response)) if response.prev_kvs.len() == 1));
+    }
+
+    /// The users can change between a member's check of the password and the login's place in the log.
+    #[test]
+    fn login_is_checked_again_when_it_is_applied() {
+        use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+
+        let machine = empty_state(2);
+        let log_in = |user: &str| machine.log_in(&internal::Login { user: user.into(), ..Default::default() });
+        assert!(matches!(log_in("root"), Err(Error::Apply(ApplyError::AuthNotEnabled))));
+
+        let options = Some(crate::proto::authpb::UserAddOptions { no_password: true });
+        for change in [
+            Change::UserAdd(AuthUserAddRequest { name: "root".into(), options, ..Default::default() }),
+            Change::RoleAdd(AuthRoleAddRequest { name: "root".into() }),
+            Change::UserGrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }),
+            Change::Enable(AuthEnableRequest {}),
+        ] {
+            machine.change_users(&change).unwrap();
+        }
+        for user in ["root", "deleted"] {
+            assert!(matches!(log_in(user), Err(Error::Apply(ApplyError::AuthFailed))), "{user}");
+        }
     }
 }

@@ -516,4 +516,76 @@ mod tests {
         let err = print(&dir.path().join("none"), 0, false, &mut Vec::new()).unwrap_err();
         assert!(matches!(err, Error::Io { .. }), "{err}");
     }
+
+    #[test]
+    fn auth_changes_are_described_without_passwords() {
+        use crate::proto::etcdserverpb as pb;
+
+        let add = pb::AuthUserAddRequest { name: "u".into(), password: "secret".into(), hashed_password: "secret".into(), options: None };
+        let revoke = pb::AuthRoleRevokePermissionRequest { role: "r".into(), key: "a".into(), range_end: "b".into() };
+        let cases = [
+            (Change::Enable(pb::AuthEnableRequest {}), "auth-enable", json!({ "auth_enable": null })),
+            (Change::Disable(pb::AuthDisableRequest {}), "auth-disable", json!({ "auth_disable": null })),
+            (Change::UserAdd(add), r#"user-add "u""#, json!({ "user_add": { "user": "u" } })),
+            (
+                Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: "u".into(), role: "r".into() }),
+                r#"user-grant-role "u" "r""#,
+                json!({ "user_grant_role": { "user": "u", "role": "r" } }),
+            ),
+            (
+                Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: "u".into(), role: "r".into() }),
+                r#"user-revoke-role "u" "r""#,
+                json!({ "user_revoke_role": { "user": "u", "role": "r" } }),
+            ),
+            (Change::RoleAdd(pb::AuthRoleAddRequest { name: "r".into() }), r#"role-add "r""#, json!({ "role_add": { "role": "r" } })),
+            (
+                Change::RoleDelete(pb::AuthRoleDeleteRequest { role: "r".into() }),
+                r#"role-delete "r""#,
+                json!({ "role_delete": { "role": "r" } }),
+            ),
+            (
+                Change::RoleRevokePermission(revoke),
+                r#"role-revoke-permission "r" "a" to "b""#,
+                json!({ "role_revoke_permission": { "role": "r", "key": "a", "range_end": "b" } }),
+            ),
+        ];
+        for (change, text, json) in cases {
+            let command = Command { users: Some(Users::AuthChange(AuthChange { change: Some(change) })), ..Command::default() };
+            assert_eq!(describe(&command), (text.to_owned(), json));
+        }
+    }
+
+    #[test]
+    fn every_kind_of_comparison_is_described() {
+        let cases = [
+            (CompareTarget::Version, Some(TargetUnion::Version(3)), CompareResult::Greater, r#"version("k") > 3"#),
+            (CompareTarget::Create, Some(TargetUnion::CreateRevision(4)), CompareResult::Less, r#"create("k") < 4"#),
+            (CompareTarget::Value, Some(TargetUnion::Value("a\n".into())), CompareResult::Equal, r#"value("k") = "a\n""#),
+            (CompareTarget::Lease, Some(TargetUnion::Lease(7)), CompareResult::Equal, r#"lease("k") = 7"#),
+            (CompareTarget::Version, None, CompareResult::Equal, r#"version("k") = 0"#),
+            (CompareTarget::Create, None, CompareResult::Equal, r#"create("k") = 0"#),
+            (CompareTarget::Mod, None, CompareResult::Equal, r#"mod("k") = 0"#),
+            (CompareTarget::Lease, None, CompareResult::Equal, r#"lease("k") = 0"#),
+        ];
+        for (target, target_union, result, text) in cases {
+            let guard = Compare { key: "k".into(), target: target.into(), target_union, result: result.into(), ..Compare::default() };
+            assert_eq!(compare(&guard).0, text);
+        }
+    }
+
+    #[test]
+    fn nested_txns_timeline_forks_and_empty_entries_are_printed() {
+        let inner = TxnRequest { success: vec![RequestOp { request: None }], ..TxnRequest::default() };
+        let outer = TxnRequest { failure: vec![RequestOp { request: Some(Request::RequestTxn(inner)) }], ..TxnRequest::default() };
+        let nested = Command { op: Some(Op::Txn(outer)), ..Command::default() };
+        let change = internal::TimelineChange { change: Some(TimelineChange::ForcedFrom(0x1f)), forks: Vec::new() };
+        let fork = Command { op: Some(Op::MemberAttributes(Default::default())), timeline: Some(Box::new(change)), ..Command::default() };
+
+        let mut out = String::new();
+        for (index, commands) in [(1, vec![nested, fork]), (2, Vec::new())] {
+            let entry = RaftEntry { log_id: crate::raft::log_id(2, index), payload: EntryPayload::Normal(Proposal::new(commands)) };
+            write_entry(&entry, true, false, &mut out);
+        }
+        assert_eq!(out, "1 2 txn else (txn then nothing)\n1 2 timeline-fork from cluster 1f\n2 2 nothing\n");
+    }
 }

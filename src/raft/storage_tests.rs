@@ -4,21 +4,28 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
+use prost::Message;
 use tempfile::TempDir;
 
 use super::apply::{Applier, SnapshotHandle};
 use super::log::{LogStore, read_entries, to_wal};
+use super::machine::StateMachine;
 use super::transfer::build::tests::{built, open, tempdir, write};
 use super::{LogId, Membership, Proposal, RaftEntry, SnapshotMeta, StoredMembership, TypeConfig, encode_payload, log_id};
 use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::internal::{Command, Member, command};
+use crate::proto::internal::{Applied, Command, Member, command};
+use crate::state::lease::{Lessor, LessorOptions};
+use crate::state::mvcc::Store;
+use crate::storage::history::HistoryOptions;
+use crate::storage::mem::Mem;
 use crate::storage::wal::{LogEntry, Wal, WalOptions};
 
 /// The [`Applier`], with the two steps that other components perform in a member: the background writer syncs the state, and the snapshot
@@ -147,4 +154,47 @@ fn refused_command_is_an_outcome_and_not_a_fault() {
     let outcomes = machine.apply_entry(&first_entry(Some(command::Op::Put(needs_missing_value))), true).unwrap();
     assert!(matches!(outcomes[..], [Err(ApplyError::KeyNotFound)]));
     assert_eq!(machine.applied_log_id(), Some(log_id(1, 0)));
+}
+
+#[test]
+fn state_with_another_revision_than_its_position_is_damaged() {
+    let (store, mut saved) = Store::open(Arc::new(Mem::new()), HistoryOptions::default(), &mut |_, _| {}).unwrap();
+    saved.applied = Some(Applied { log_id: None, revision: 9 }.encode_to_vec().into());
+    let lessor = Lessor::new(LessorOptions::default());
+    let loaded = StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, Arc::new(|| Duration::ZERO), Duration::MAX, Arc::default());
+    assert!(matches!(loaded, Err(Error::Corrupt { what, .. }) if what.contains("the applied position says 9")));
+}
+
+#[tokio::test]
+async fn discarded_state_is_neither_copied_nor_reloaded() {
+    let dir = tempdir();
+    let machine = open(dir.path());
+    machine.discard().await.unwrap();
+    assert!(matches!(machine.begin_snapshot(), Err(Error::Unavailable(_))));
+    assert!(!machine.reload(HistoryOptions::default(), |_| Ok(Vec::new())).await.unwrap());
+
+    // A snapshot without content cannot replace it either.
+    let meta = SnapshotMeta { last_log_id: Some(log_id(1, 5)), last_membership: StoredMembership::default() };
+    Applier { machine: machine.clone() }.install_snapshot(&meta, SnapshotHandle::Durable).await.unwrap_err();
+    assert!(machine.is_halted());
+    assert_eq!(machine.raft_position().log_id, None);
+}
+
+#[tokio::test]
+async fn raft_sees_a_membership_that_passes_a_paused_state() {
+    let dir = tempdir();
+    let machine = open(dir.path());
+    machine.pause();
+    let membership = Membership::new(vec![[1].into()], BTreeMap::from([(1, Member::default())])).unwrap();
+    machine.pass(&RaftEntry { log_id: log_id(1, 0), payload: EntryPayload::Membership(membership.clone()) });
+    assert_eq!(machine.raft_position().membership, StoredMembership::new(Some(log_id(1, 0)), membership));
+    assert_eq!(machine.applied_log_id(), None);
+}
+
+#[test]
+fn proposal_survives_encoding_and_prints_no_client_data() {
+    let put = command::Op::Put(PutRequest::new("key", "secret"));
+    let proposal = Proposal::new(vec![Command { op: Some(put), ..Command::default() }; 2]);
+    assert!(matches!(super::decode_payload(proposal.encoded()), Ok(EntryPayload::Normal(decoded)) if decoded == proposal));
+    assert_eq!(format!("{proposal}, {proposal:?}"), "2 commands, 2 commands");
 }

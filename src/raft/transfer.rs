@@ -38,6 +38,8 @@ pub(crate) mod build;
 pub(crate) mod etcd;
 pub(crate) mod fetch;
 mod send;
+#[cfg(test)]
+mod tests;
 pub(crate) mod write;
 
 /// The usual size of a chunk. The [writer](write) fills a chunk in small steps, so a chunk exceeds its target size by at most one step.

@@ -206,3 +206,23 @@ impl Timeline {
         Timeline { forks: merged(&[forks, &self.forks]), ..self }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_drops_further_timelines_but_still_updates_known_ones() {
+        let forks: Vec<Fork> = (0..=PREDECESSORS_MAX as u64).map(|timeline| Fork::replacing(1, timeline, Consent::None)).collect();
+        let merged = merged(&[&forks, &[Fork::replacing(1, 0, Consent::All)]]);
+        assert_eq!(merged[0].kind(), ForkKind::Rollback);
+        assert_eq!(merged[1..], forks[1..PREDECESSORS_MAX]);
+    }
+
+    #[test]
+    fn claim_of_unknown_age_is_stated_only_if_an_operator_has_made_it() {
+        let self_restore = Fork { is_ancestor: true, ..Fork::replacing(4, 0, Consent::None) };
+        let forks = [Fork::replacing(2, 0, Consent::None), Fork::replacing(3, 0, Consent::LostSuffix), self_restore];
+        assert_eq!(stated_family(1, &forks), [3, 1]);
+    }
+}

@@ -384,6 +384,13 @@ pub(in crate::raft) mod tests {
         fs::write(&file, &sound).unwrap();
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER + 1, last).err().unwrap().to_string().contains("cluster"));
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER, log_id(2, 999)).err().unwrap().to_string().contains("999"));
+        let unread = StateBuilder::begin(&file, &receiver, CLUSTER, last).unwrap();
+        assert!(unread.finish(&receiver, HistoryOptions::default()).err().unwrap().to_string().contains("not read to its end"));
+        let mut oversized = sender.begin_snapshot().unwrap();
+        oversized.metas.insert(b"large".to_vec(), vec![0; META_BYTES_MAX].into());
+        write(oversized, &file);
+        assert!(refused(&fs::read(&file).unwrap()).contains("larger than this release supports"));
+        fs::write(&file, &sound).unwrap();
         assert_eq!(seen(&receiver), before);
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 3, "CURRENT, one generation and its values");
         // An unfinished build leaves nothing behind either.
