@@ -696,4 +696,24 @@ mod tests {
         assert_eq!(texts.len(), ApplyError::ALL.len());
         assert!(ApplyError::ALL.iter().all(|&err| ApplyError::of_text(&err.to_string()) == Some(err)));
     }
+
+    #[test]
+    fn errors_state_their_kind_and_cause() {
+        let age = Some(std::time::Duration::from_millis(1500));
+        let cases = [
+            (Error::Corrupt { path: "log".into(), offset: Some(7), what: "a gap".into() }, ErrorKind::Corrupt, "log is damaged at byte 7"),
+            (Error::ConditionFailed, ErrorKind::FailedPrecondition, "does not hold"),
+            (Error::QueueBlocked { key: "lock/a".into() }, ErrorKind::FailedPrecondition, "the key \"lock/a\" blocks"),
+            (Error::NotMirrored("a".into()), ErrorKind::InvalidRequest, "\"a\" is not within a mirrored prefix"),
+            (Error::MirrorStale { age }, ErrorKind::Unavailable, "last confirmed 1.5s ago"),
+            (Error::MirrorStale { age: None }, ErrorKind::Unavailable, "never confirmed"),
+            (Error::Refused { code: code::INVALID_ARGUMENT, message: "no key".into() }, ErrorKind::InvalidRequest, "no key"),
+            (ApplyError::MemberNotFound.into(), ErrorKind::MemberNotFound, "member not found"),
+            (ApplyError::NotCapable.into(), ErrorKind::Unsupported, "not capable"),
+        ];
+        for (err, kind, text) in cases {
+            assert_eq!(err.kind(), kind, "{err}");
+            assert!(err.to_string().contains(text), "{err}");
+        }
+    }
 }

@@ -315,4 +315,15 @@ mod tests {
         // A member that joins stores its leader's vote before it learns of its peers from the first entries.
         check_empty_log(Some(&[(7, Vec::new())]), true).unwrap();
     }
+
+    #[test]
+    fn remedy_for_a_lost_log_depends_on_the_way_of_joining() {
+        let identity = Identity { cluster_id: 9, member_id: 0x1f, name: "a".into(), joined: false, incarnation: 0 };
+        for (is_auto, step) in [(true, "move its data away, and start it again"), (false, "etcdctl member remove 1f")] {
+            let damage = Error::Corrupt { path: "wal".into(), offset: None, what: "a wrong checksum".into() };
+            let config = Config { is_auto, ..Config::default() };
+            let text = explain_lost_log(damage, &config, false, &["http://b:2380".into()], &identity).to_string();
+            assert!(text.contains(step), "{text}");
+        }
+    }
 }

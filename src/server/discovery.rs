@@ -131,3 +131,34 @@ async fn retry<T, F: Future<Output = Result<T>>>(given_up: &(dyn Fn() -> bool + 
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::ApplyError;
+
+    #[test]
+    fn members_with_the_same_name_are_refused() {
+        let members = ["a=http://127.0.0.1:1".to_owned(), "a=http://127.0.0.1:2".to_owned()];
+        assert!(matches!(joined(&Config::default(), &members), Err(Error::Config(why)) if why.contains("a name of its own")));
+    }
+
+    #[test]
+    fn user_includes_the_password_unless_one_is_set() {
+        for (password, expected) in [("", ("user", "a:b")), ("c", ("user:a:b", "c"))] {
+            let options = options(&Discovery { user: "user:a:b".into(), password: password.into(), ..Discovery::default() });
+            assert_eq!((options.username.as_str(), options.password.reveal()), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_are_retried_until_refused_or_cancelled() {
+        let outcome = async |is_cancelled: bool, second: Result<()>| {
+            let mut results = [Err(Error::Timeout), second].into_iter();
+            retry(&|| is_cancelled, || std::future::ready(results.next().unwrap())).await
+        };
+        outcome(false, Ok(())).await.unwrap();
+        assert!(matches!(outcome(false, Err(ApplyError::AuthFailed.into())).await, Err(Error::Apply(ApplyError::AuthFailed))));
+        assert!(matches!(outcome(true, Ok(())).await, Err(Error::Stopped)));
+    }
+}
