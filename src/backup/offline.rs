@@ -41,6 +41,8 @@ pub(super) enum Replay {
 /// A state machine opened outside a running member. Dropping it closes its files.
 pub(super) struct OfflineState {
     pub machine: Arc<StateMachine>,
+    /// The state's directory in errors. For a copy, this is the original.
+    path: PathBuf,
 }
 
 impl OfflineState {
@@ -54,7 +56,7 @@ impl OfflineState {
         let machine = load_state_machine(&Config::default(), backend.clone(), &UNCACHED, &clock, &Arc::default())?;
         // Loading has verified the state, so the backend may drop the safety copy that it makes of files that may be damaged.
         backend.accept()?;
-        Ok(OfflineState { machine })
+        Ok(OfflineState { machine, path: path.to_owned() })
     }
 
     /// Opens a copy of a state, because sled writes to the files that it opens. Errors refer to the original files.
@@ -66,12 +68,14 @@ impl OfflineState {
             return Err(missing(state.to_owned()));
         }
         files::copy_dir(state, copy)?;
-        OfflineState::open(copy).map_err(|error| match error {
+        let mut opened = OfflineState::open(copy).map_err(|error| match error {
             Error::Corrupt { path, offset, what } => {
                 Error::Corrupt { path: path.strip_prefix(copy).map_or_else(|_| path.clone(), |rest| state.join(rest)), offset, what }
             }
             error => error,
-        })
+        })?;
+        opened.path = state.to_owned();
+        Ok(opened)
     }
 
     /// Applies the entries of `log` that follow the state's last applied entry. Returns the index of the first entry that was left out, if
@@ -97,6 +101,11 @@ impl OfflineState {
             // `installed` is the last entry of the last snapshot that the member installed. So the member stopped right after installing
             // this state, before it could purge its old log, and there is nothing to replay.
             return Ok(None);
+        }
+        // A member purges only entries that its state has stored, so here the log is not at fault.
+        if let Some(purged) = ends.purged.filter(|purged| purged.index >= next) {
+            let what = format!("it has lost data: it lacks the entries {next} to {}, which were purged from the log", purged.index);
+            return Err(Error::Corrupt { path: self.path.clone(), offset: None, what });
         }
         if is_behind || ends.first > next {
             let what = format!("replay must start at entry {next}, but the log covers the range {}..{}", ends.first, ends.next());

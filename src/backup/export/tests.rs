@@ -164,3 +164,19 @@ fn running_member_is_not_exported() {
     let _running = DataDir::open(dir.path(), None).unwrap();
     assert!(matches!(export(dir.path()), Err(Error::Locked { .. })));
 }
+
+#[test]
+fn erased_state_is_not_blamed_on_the_purged_log() {
+    let dir = tempfile::tempdir().unwrap();
+    write_member(dir.path(), None, vec![batch([put("a", 0)])]);
+    let state = dir.path().join("member/state");
+    files::remove_tree(&state).unwrap();
+    drop(OfflineState::open(&state).unwrap());
+
+    let found = inspect(&InspectOptions::new(dir.path())).unwrap();
+    assert_eq!(found.recoverable, None);
+    for complaint in [found.damage.join("; "), export(dir.path()).unwrap_err().to_string()] {
+        assert!(complaint.contains("member/state") && complaint.contains("lacks the entries 0 to 7"), "{complaint}");
+        assert!(!complaint.contains("member/wal"), "{complaint}");
+    }
+}
