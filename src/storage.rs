@@ -211,10 +211,8 @@ pub trait Backend: Send + Sync + 'static {
     /// retry would succeed without writing them.
     fn sync(&self) -> Result<()>;
 
-    /// The file that holds the live state, for error messages; empty if the backend has no such file.
-    fn path(&self) -> PathBuf {
-        PathBuf::new()
-    }
+    /// The file that holds the live state, for error messages.
+    fn path(&self) -> PathBuf;
 
     /// Whether the values are held in memory, so that a cache shares them with the backend and costs nothing.
     fn is_in_memory(&self) -> bool {
@@ -234,9 +232,7 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`apply`](Backend::apply).
-    fn reclaim(&self, _max_bytes: usize) -> Result<bool> {
-        Ok(false)
-    }
+    fn reclaim(&self, max_bytes: usize) -> Result<bool>;
 
     /// Tells the backend how much space it would take to write a deletion of all the caller's data. The next [`reclaim`](Backend::reclaim)
     /// adds that much to the reserve.
@@ -287,10 +283,8 @@ pub trait Backend: Send + Sync + 'static {
     /// is activated, the new store is removed by a restart, and this store is not affected.
     ///
     /// # Errors
-    /// `Io` when the files cannot be created; `Failed` when this kind of store cannot be replaced.
-    fn create_replacement(&self) -> Result<Arc<dyn Backend>> {
-        Err(Error::Failed("this storage cannot be replaced by another".into()))
-    }
+    /// `Io` when the files cannot be created.
+    fn create_replacement(&self) -> Result<Arc<dyn Backend>>;
 
     /// Makes a filled replacement the current store, atomically even across a crash. The old store remains readable but must not be written
     /// to, and removes its files when it is closed or dropped.
