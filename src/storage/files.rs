@@ -509,4 +509,27 @@ mod tests {
         std::os::unix::fs::symlink(&link, &link).unwrap();
         held.checked_path().unwrap();
     }
+
+    /// Root ignores permissions, so a link to itself stands for a file that cannot be opened.
+    #[test]
+    fn inaccessible_file_is_neither_missing_nor_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert!(matches!(lock_if_used(dir.path()), Err(Error::Io { .. })));
+        assert!(matches!(scrub_whole(dir.path(), "LOCK", b"new", |_| false), Err(Error::Io { .. })));
+        assert!(path.is_symlink());
+    }
+
+    #[tokio::test]
+    async fn directories_that_cannot_be_synced_in_a_shortage_are_removed() {
+        harness::in_own_process(async {
+            let root = tempfile::tempdir().unwrap();
+            let dir = root.path().join("data/member");
+            assert!(harness::without_descriptors(|| make_dir(&dir)).unwrap_err().is_shortage());
+            assert!(!root.path().join("data").exists());
+            make_dir(&dir).unwrap();
+        })
+        .await;
+    }
 }

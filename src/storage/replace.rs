@@ -314,4 +314,43 @@ mod tests {
         assert_eq!((text(&old).as_deref(), text(&old.with_file_name("restored")).as_deref()), (Some("old"), Some("new")));
         assert!(!dir.path().join("member").exists());
     }
+
+    #[test]
+    fn failed_replacement_removes_only_its_own_files() {
+        for fails_in_exchange in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let data = dir.path().join("data");
+            let wal = dir.path().join("wal");
+            for path in [&data.join(MEMBER), &wal] {
+                fs::create_dir_all(path).unwrap();
+                fs::write(path.join("text"), "old").unwrap();
+            }
+
+            let segment = wal.join("0000000000000001.log");
+            let replaced = replace_member(&data, Some(wal.as_path()), |_| {
+                fs::write(&segment, "new").unwrap();
+                // The exchange fails without the new member's directory.
+                fs::remove_dir_all(data.join(RESTORING).join(MEMBER)).unwrap();
+                if fails_in_exchange { Ok(()) } else { Err(Error::Stopped) }
+            });
+            assert_eq!(matches!(replaced.unwrap_err(), Error::Io { .. }), fails_in_exchange);
+            assert_eq!(text(&data.join(MEMBER)).as_deref(), Some("old"));
+            assert_eq!(fs::read_dir(&data).unwrap().count(), 1);
+            assert_eq!(text(&wal).as_deref(), Some("old"));
+            assert!(!segment.exists());
+        }
+    }
+
+    #[test]
+    fn location_of_previous_member_is_reported_if_it_cannot_be_renamed_or_synced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (changing, old) = free_names(dir.path());
+        fs::create_dir(&changing).unwrap();
+        fs::create_dir_all(old.join(MEMBER)).unwrap();
+        assert_eq!(name_previous(changing.clone(), old.clone()).unwrap(), changing);
+
+        fs::remove_dir(&changing).unwrap();
+        let location = format!("the previous one is in {}", changing.display());
+        assert!(matches!(name_previous(changing, old), Err(Error::Failed(what)) if what.contains(&location)));
+    }
 }

@@ -104,6 +104,18 @@ fn scripts_in_memory() {
 }
 
 #[test]
+fn store_in_memory_is_never_suspect_and_cannot_be_discarded() {
+    let mem = mem::Mem::with([(b"key".to_vec(), Bytes::from_static(b"value"))].into());
+    mem.accept().unwrap();
+    let mut cursor = ScrubCursor::default();
+    assert!(!mem.scrub(&mut cursor).unwrap());
+    assert!(cursor.suspect.is_none());
+
+    assert!(matches!(mem.discard(), Err(Error::Failed(_))));
+    assert_eq!(mem.get(b"key").unwrap(), Some(Bytes::from_static(b"value")));
+}
+
+#[test]
 fn scripts_on_sled() {
     let dir = RefCell::new(tempfile::tempdir().unwrap());
     let open = |old: Option<sled::Sled>| {

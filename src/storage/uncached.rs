@@ -84,4 +84,11 @@ mod tests {
             assert_eq!(read_blocks(file.path(), offset as u64, len, false).unwrap(), expected);
         }
     }
+
+    #[test]
+    fn missing_file_is_damage_but_another_failure_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(matches!(read_all(&dir.path().join("missing")), Err(Error::Corrupt { .. })));
+        assert!(matches!(read(dir.path(), 0, 1), Err(Error::Io { .. })));
+    }
 }

@@ -68,4 +68,12 @@ mod tests {
         })
         .await;
     }
+
+    #[test]
+    fn later_format_counts_as_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let later = VerdictFile { format: FORMAT + 1, cluster_id: 7, has_yielded: true, ..VerdictFile::default() };
+        std::fs::write(dir.path().join(FILE), with_checksum(later.encode_to_vec())).unwrap();
+        assert!(!read(dir.path(), 7).unwrap().has_yielded);
+    }
 }

@@ -155,3 +155,39 @@ fn big_endian_file_gets_specific_error() {
     assert!(super::is_bolt(file.path()));
     assert!(super::BoltFile::open(file.path()).err().unwrap().to_string().contains("big-endian"));
 }
+
+#[test]
+fn rejects_damaged_tree_and_truncated_file() {
+    // The file has more pages than a tree may have levels, so a cycle reaches the depth limit first.
+    let intact = written(&[("key", (0..20).map(|key: u8| (vec![key], vec![0; LEAF_BYTES])).collect())]);
+    let root = first_root(&intact);
+    let with = |at: usize, bytes: &[u8]| {
+        let mut changed = intact.clone();
+        changed[root * PAGE_BYTES + at..][..bytes.len()].copy_from_slice(bytes);
+        changed
+    };
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (bytes, expected) in [
+        (with(8, &super::META.to_le_bytes()), "neither a branch nor a leaf"),
+        (with(10, &u16::MAX.to_le_bytes()), "the elements exceed the page size"),
+        (with(HEADER_BYTES + 8, &(root as u64).to_le_bytes()), "the tree is too deep"),
+        (intact[..intact.len() - 1].to_vec(), "the file is truncated"),
+    ] {
+        std::fs::write(&file, bytes).unwrap();
+        let error = BoltFile::open(file.path()).and_then(|bolt| bolt.bucket(b"key")?.unwrap().next()).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn nested_bucket_is_not_a_key() {
+    let entries: Entries = (0..2).map(|key: u8| (vec![key], vec![0; LEAF_BYTES])).collect();
+    let mut bytes = written(&[("key", entries.clone())]);
+    let first_leaf = number(&bytes, first_root(&bytes) * PAGE_BYTES + HEADER_BYTES + 8, 8);
+    bytes[first_leaf * PAGE_BYTES + HEADER_BYTES..][..4].copy_from_slice(&super::BUCKET.to_le_bytes());
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, bytes).unwrap();
+    assert!(read(BoltFile::open(file.path()).unwrap().bucket(b"key").unwrap().unwrap()) == entries[1..]);
+}

@@ -538,4 +538,41 @@ mod tests {
             assert_eq!(decode_varint(&bytes[..bytes.len() - 1]), None);
         }
     }
+
+    #[test]
+    fn old_content_is_harmless_only_at_the_end_of_a_live_log() {
+        let header = |number: i64| {
+            let fields = [((number * SEGMENT as i64) ^ i64::MAX).to_le_bytes(), [0; 8]].concat();
+            [&(!crc32fast::hash(&fields)).to_le_bytes()[..], &fields[..]].concat()
+        };
+        let message = |number: u8| {
+            let fields = [1, 4, number, 0];
+            let crc = !crc32fast::hash(&[*b"body", fields].concat());
+            [crc.to_le_bytes(), fields, *b"body"].concat()
+        };
+        let intact = [header(1), message(1)].concat();
+        let mut flipped = message(1);
+        *flipped.last_mut().unwrap() ^= 1;
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (case, tail, next_segment, is_damaged) in [
+            ("old content", message(0), header(0), false),
+            ("old content before a newer segment", message(0), header(2), true),
+            ("a flipped bit", flipped, header(0), true),
+            ("invalid bytes before a message", [vec![0xff; 9], message(1)].concat(), header(0), true),
+        ] {
+            let mut segment = [intact.clone(), tail].concat();
+            segment.resize(SEGMENT, 0);
+            std::fs::write(&file, [segment.clone(), next_segment].concat()).unwrap();
+            let found = match check_live_segment(file.path(), 0, &segment, SEGMENT) {
+                Ok(()) => None,
+                Err(Error::Corrupt { offset: Some(offset), .. }) => Some(offset),
+                Err(error) => panic!("{case}: {error}"),
+            };
+            assert_eq!(found, is_damaged.then_some(intact.len() as u64), "{case}");
+        }
+
+        let error = check_live_segment(file.path(), 0, &intact[..10], SEGMENT).unwrap_err();
+        assert!(error.to_string().contains("header is truncated"), "{error}");
+    }
 }

@@ -81,3 +81,33 @@ pub(super) fn remove_or_defer(path: &Path) -> Result<()> {
 pub(super) fn empty_trash(dir: &Path) {
     let _ = remove_tree(&dir.join(TRASH));
 }
+
+#[cfg(test)]
+mod tests {
+    use harness::{in_own_process, without_descriptors};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn generation_is_removed_at_once_or_through_the_trash() {
+        in_own_process(async {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("gen-0000001");
+            let retired = || {
+                std::fs::create_dir(&path).unwrap();
+                File::create(path.join("db")).unwrap().set_len(2 * QUICK_BYTES).unwrap();
+                Retired::new(path.clone())
+            };
+            let entries = || std::fs::read_dir(dir.path()).unwrap().count();
+            retired().remove();
+            assert_eq!(entries(), 0);
+
+            let deferred = retired();
+            without_descriptors(|| deferred.remove());
+            assert!(dir.path().join(TRASH).join("gen-0000001/db").exists());
+            empty_trash(dir.path());
+            assert_eq!(entries(), 0);
+        })
+        .await;
+    }
+}

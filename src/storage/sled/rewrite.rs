@@ -253,3 +253,29 @@ impl Sled {
         self.remove_retired();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::storage::Backend;
+
+    #[test]
+    fn failed_write_to_the_copy_aborts_only_the_rewrite() {
+        let dir = tempfile::tempdir().unwrap();
+        let backend = Sled::open(dir.path()).unwrap();
+        let batch =
+            |byte: u8| WriteBatch { puts: (0..100).map(|key| (vec![key], Bytes::from(vec![byte; 100]))).collect(), deletes: Vec::new() };
+        backend.apply(&batch(1)).unwrap();
+        backend.start_rewrite().unwrap();
+        assert!(backend.rewrite_step(1000).unwrap());
+
+        let _ = backend.read().rewrite.as_ref().unwrap().to.fail(Error::Failed("injected".into()));
+        backend.apply(&batch(2)).unwrap();
+        assert!(!dir.path().join("gen-0000002").exists());
+        assert!(matches!(backend.rewrite_step(1000), Err(Error::Failed(what)) if what == "injected"));
+        assert!(!backend.rewrite_step(1000).unwrap());
+        assert_eq!(backend.get(&[0]).unwrap(), Some(Bytes::from(vec![2; 100])));
+    }
+}

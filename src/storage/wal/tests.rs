@@ -850,6 +850,90 @@ fn decoder_rejects_out_of_order_frames() {
     assert_eq!(objected, SegmentError::Damaged { offset: 104, what: "no".into() });
 }
 
+/// A segment with one frame, whose checksums are all valid.
+fn segment_with(sequence: u64, frame_number: u64, records: &[LogRecord<'_>]) -> Vec<u8> {
+    let header = frame::SegmentHeader { sequence, salt: 99 + sequence, capacity: 4096 };
+    let mut builder = frame::FrameBuilder::default();
+    builder.begin(header.salt, MAX_FRAME_BYTES);
+    for record in records {
+        builder.push(record);
+    }
+    let mut bytes = header.encode().to_vec();
+    bytes.extend_from_slice(builder.finish(frame_number));
+    bytes.resize(4096, 0);
+    bytes
+}
+
+fn checkpoint(first: u64, last: Option<LogId>) -> LogRecord<'static> {
+    LogRecord::Checkpoint { first, vote: None, committed: None, purged: None, last }
+}
+
+#[test]
+fn inconsistent_log_is_refused_despite_valid_checksums() {
+    let empty = checkpoint(0, None);
+    let last = Some(id(1, 3));
+    for (segments, expected) in [
+        (vec![segment_with(1, 1, &[LogRecord::Vote(b"vote")])], "must begin with a checkpoint"),
+        (vec![segment_with(1, 1, &[empty, empty])], "a second checkpoint"),
+        (vec![segment_with(1, 1, &[empty, LogRecord::Truncate { last }])], "an entry that is not in the log"),
+        (vec![segment_with(1, 1, &[checkpoint(9, last)])], "contradicts itself"),
+        (vec![segment_with(1, 1, &[empty]), segment_with(2, 2, &[checkpoint(0, last)])], "does not match the segments before it"),
+        (vec![segment_with(1, 5, &[empty]), segment_with(2, 5, &[empty])], "expected frame 6, found frame 5"),
+        (vec![segment_with(7, 1, &[empty])], "belongs to segment 0000000000000007"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        for (sequence, bytes) in (1..).zip(&segments) {
+            std::fs::write(dir.path().join(state::segment_name(sequence)), bytes).unwrap();
+        }
+        let error = dump(dir.path()).err().unwrap();
+        let newest = state::segment_name(segments.len() as u64);
+        assert!(matches!(&error, Error::Corrupt { path, what, .. } if path.ends_with(&newest) && what.contains(expected)), "{error}");
+    }
+}
+
+#[test]
+fn oversized_file_is_refused_without_being_read() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::File::create(dir.path().join(segment_one())).unwrap().set_len(1 << 32).unwrap();
+    let error = dump(dir.path()).err().unwrap();
+    assert!(error.to_string().contains("too large for a segment"), "{error}");
+}
+
+#[test]
+fn entries_after_a_lost_segment_are_readable_until_their_file_is_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(state::segment_name(2));
+    let record = |index| LogRecord::Entry { id: id(1, index), payload: b"kept" };
+    std::fs::write(&path, segment_with(2, 9, &[checkpoint(0, Some(id(1, 3))), record(4), record(5)])).unwrap();
+
+    let (log, damage) = readable_part(dir.path());
+    assert!(damage.unwrap().to_string().contains("entries 0 to 3 are missing"));
+    assert_eq!(log.entries(0..u64::MAX, usize::MAX).unwrap(), [entry(1, 4, "kept"), entry(1, 5, "kept")]);
+
+    std::fs::write(&path, "").unwrap();
+    let error = log.entries(0..u64::MAX, usize::MAX).unwrap_err();
+    assert!(matches!(&error, Error::Corrupt { what, .. } if what == "the file is too short"), "{error}");
+}
+
+#[test]
+fn closed_log_is_not_repaired() {
+    let disk = SimDisk::new(1);
+    let (wal, _) = Wal::read_on(disk.clone(), options(8192)).unwrap();
+    wal.close().unwrap();
+    assert!(matches!(wal.accept(), Err(Error::Stopped)));
+    assert!(disk.names().is_empty());
+}
+
+#[test]
+fn record_with_an_unknown_kind_or_flag_is_not_intact() {
+    // Kind 2 is a truncation, whose first byte says whether a log id follows.
+    for (kind, flag, expected) in [(2, 0, Some(LogRecord::Truncate { last: None })), (2, 2, None), (7, 0, None)] {
+        let covered = [1, 0, 0, 0, kind, flag];
+        let bytes = [&crc32c::crc32c(&covered).to_le_bytes()[..], &covered[..]].concat();
+        assert_eq!(frame::decode_record(&bytes, 0).map(|(record, ..)| record), expected, "kind {kind}, flag {flag}");
+    }
+}
+
 mod decoder {
     use super::*;
     use proptest::prelude::*;

@@ -1,6 +1,9 @@
 //! Tests that damaged, missing and stale values are detected.
 
 use super::*;
+use crate::storage::history::salvage::{DamagedHistory, Losses, Salvaged};
+use crate::storage::sled::{DamagedStore, Sled};
+
 fn refused(values: Content, case: &str) {
     match open(&memory(values), 1 << 20) {
         Err(Error::Corrupt { path, what, .. }) => assert!(path.ends_with("(memory)") && !what.is_empty()),
@@ -122,4 +125,62 @@ fn rejects_backend_that_lost_synced_batches() {
     history.append(rev(102), record(rev(102), 9));
     history.commit(Bytes::from_static(b"102"));
     assert!(matches!(history.write_out(), Err(Error::Corrupt { .. })));
+}
+
+#[test]
+fn rejects_inconsistent_values_with_valid_checksums() {
+    let item = |main| block::BlockItem::new(rev(main), &record(rev(main), 9)).0;
+    let stored = |items: &[block::BlockItem]| (Key::Block(items[0].rev).encode(), block::Block::build(items).0.bytes().clone());
+    let (dead_key, second_is_dead, _) = block::encode_dead(rev(2), 0b10);
+    let unknown_format = block::add_checksum(&dead_key, vec![9; 9]).0;
+    for (values, expected) in [
+        (vec![stored(&[item(2), item(4)]), stored(&[item(3)])], "overlaps the block before it"),
+        (vec![stored(&[item(2)]), (dead_key.clone(), second_is_dead)], "its dead bitmap is 0b10"),
+        (vec![stored(&[item(2)]), (dead_key, unknown_format)], "is malformed"),
+        (vec![stored(&[block::BlockItem { crc: item(3).crc, ..item(2) }])], "the checksum of record"),
+    ] {
+        let error = open(&memory(values.into_iter().collect()), 0).err().unwrap();
+        assert!(matches!(&error, Error::Corrupt { what, .. } if what.contains(expected)), "{error}");
+    }
+}
+
+/// The intact records and the losses of a damaged [`sample`].
+fn salvaged(values: Content) -> (BTreeMap<Revision, Record>, Losses) {
+    let dir = tempfile::tempdir().unwrap();
+    let state = dir.path().join("state");
+    Sled::open(&state).unwrap().apply(&WriteBatch { puts: values.into_iter().collect(), deletes: Vec::new() }).unwrap();
+
+    let store = DamagedStore::open_copy(&state, &dir.path().join("copy")).unwrap();
+    let mut intact = BTreeMap::new();
+    let read = DamagedHistory::open(store).unwrap().read(59, &mut |found| {
+        if let Salvaged::Intact(rev, record) = found {
+            intact.insert(rev, record);
+        }
+        Ok(())
+    });
+    (intact, read.unwrap().1)
+}
+
+#[test]
+fn salvage_reports_truncated_missing_and_overlapping_blocks() {
+    let values = sample().dump();
+    let (.., live) = open(&memory(values.clone()), 0).unwrap();
+    let first = Key::Block(rev(2)).encode();
+    let Some(Key::Block(second)) = values.keys().nth(1).and_then(|key| Key::decode(key)) else { panic!("the sample has one block") };
+    let later = live.clone().split_off(&second);
+    let overlapping = Key::Block(next_revision(rev(2))).encode();
+
+    for (case, key, value, expected, revisions, is_unlocated) in [
+        ("truncated", &first, Some(values[&first].slice(..10)), &later, 2..=second.main - 1, false),
+        ("missing", &first, None, &later, 1..=59, true),
+        ("overlapping", &overlapping, Some(values[&first].clone()), &live, 1..=59, true),
+    ] {
+        let backend = memory(values.clone());
+        backend.tamper(key, value);
+        let (intact, losses) = salvaged(backend.dump());
+        assert!(intact == *expected, "{case}: {:?}", intact.keys());
+        assert_eq!(losses.records, (live.len() - expected.len()) as u64, "{case}");
+        assert_eq!(losses.revisions, [revisions], "{case}");
+        assert_eq!(losses.is_unlocated, is_unlocated, "{case}");
+    }
 }

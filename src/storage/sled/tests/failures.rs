@@ -319,6 +319,57 @@ fn inaccessible_files_are_not_damage() {
     assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), replay([&batch]));
 }
 
+/// Runs a change that fails to write `CURRENT`. Its outcome is in doubt if the file cannot be read back either.
+fn fail_to_write_current(dir: &Path, is_in_doubt: bool, change: impl FnOnce() -> Result<()>) {
+    let current = dir.join(CURRENT);
+    let content = fs::read(&current).unwrap();
+    let obstacle = dir.join("CURRENT.new");
+    fs::create_dir(&obstacle).unwrap();
+    if is_in_doubt {
+        fs::write(&current, "damaged").unwrap();
+    }
+
+    let error = change().unwrap_err();
+    assert!(matches!(error, Error::Io { .. }), "{error}");
+    fs::remove_dir(obstacle).unwrap();
+    fs::write(current, content).unwrap();
+}
+
+#[test]
+fn rewrite_with_an_unknown_outcome_keeps_both_generations_and_stops_writes() {
+    for is_in_doubt in [false, true] {
+        let dir = tempdir();
+        let backend = Sled::open(dir.path()).unwrap();
+        let batch = puts(0..50, 1, 100);
+        backend.apply(&batch).unwrap();
+        backend.start_rewrite().unwrap();
+        fail_to_write_current(dir.path(), is_in_doubt, || backend.rewrite_step(1 << 20).map(drop));
+
+        assert_eq!(backend.apply(&batch).is_err(), is_in_doubt);
+        assert_eq!(matches!(backend.reopen(), Err(Error::Stopped)), is_in_doubt);
+        drop(backend);
+        assert_eq!(dir.path().join("gen-0000002").exists(), is_in_doubt);
+        assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), replay([&batch]));
+    }
+}
+
+#[test]
+fn activation_with_an_unknown_outcome_keeps_both_stores() {
+    for is_in_doubt in [false, true] {
+        let dir = tempdir();
+        let backend = Sled::open(dir.path()).unwrap();
+        let batch = puts(0..50, 1, 100);
+        backend.apply(&batch).unwrap();
+        let replacement = backend.create_replacement().unwrap();
+        fail_to_write_current(dir.path(), is_in_doubt, || replacement.activate());
+
+        drop(replacement);
+        drop(backend);
+        assert_eq!(dir.path().join("gen-0000002").exists(), is_in_doubt);
+        assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), replay([&batch]));
+    }
+}
+
 #[test]
 fn flush_that_never_ends_times_out() {
     let (_flush, done) = mpsc::channel::<()>();

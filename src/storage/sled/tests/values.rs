@@ -97,6 +97,32 @@ fn damaged_value_file_is_named_in_error() {
 }
 
 #[test]
+fn value_file_that_is_truncated_or_lost_while_in_use_is_damage() {
+    let dir = tempdir();
+    let backend = Sled::open(dir.path()).unwrap();
+    backend.apply(&puts(0..3, 1, 2000)).unwrap();
+    let path = dir.path().join("values-0000001/0000000001");
+    let assert_damaged = |error: Error, expected: &str| {
+        assert_corrupt(&error, "values-0000001/0000000001");
+        assert!(error.to_string().contains(expected), "{error}");
+    };
+    let scrub = || -> Result<()> {
+        let mut cursor = ScrubCursor::default();
+        while backend.scrub(&mut cursor)? {}
+        Ok(())
+    };
+
+    fs::File::options().write(true).open(&path).unwrap().set_len(5999).unwrap();
+    assert_damaged(backend.get(&key(2)).unwrap_err(), "the file is too short");
+    assert_damaged(scrub().unwrap_err(), "the file is too short");
+
+    fs::rename(&path, path.with_file_name("0000000002")).unwrap();
+    assert_damaged(scrub().unwrap_err(), "the file is missing");
+    drop(backend);
+    assert_damaged(open_error(dir.path()), "the file is missing");
+}
+
+#[test]
 fn value_that_looks_like_a_pointer_is_stored_intact() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
