@@ -394,6 +394,15 @@ fn decode_refuses_impossible_values() {
 }
 
 #[test]
+fn decode_refuses_a_later_format() {
+    let mut stored = Lease { id: 7, ttl: 60, remaining_ttl: 5 }.encode();
+    let (fields, crc) = stored.split_at_mut(Lease::ENCODED - 4);
+    fields[0] = 2;
+    crc.copy_from_slice(&crc32c(fields).to_le_bytes());
+    assert_eq!(Lease::decode(&stored).unwrap_err(), "a stored lease has format 2, this release reads 1");
+}
+
+#[test]
 fn invariant_checks_detect_violations() {
     let mut lessor = Lessor::new(LessorOptions::default());
     lessor.promote(Duration::ZERO, Duration::ZERO);

@@ -48,6 +48,48 @@ fn walks_at_old_revisions_are_counted() {
     assert_eq!((txn::subtract_walks(&txn, &store, 12), txn::subtract_walks(&txn, &store, 11)), (Some(0), None));
 }
 
+#[test]
+fn impossible_record_or_compaction_mark_is_refused_at_open() {
+    let encoded = |create_revision, mod_revision, version| {
+        Bytes::from(KeyValue { key: "a".into(), create_revision, mod_revision, version, ..KeyValue::default() }.encode_to_vec())
+    };
+    for (bytes, expected) in [
+        (encoded(2, 3, 1), "record 2.0: invalid metadata"),
+        (encoded(0, 2, 1), "record 2.0: invalid metadata"),
+        (encoded(3, 2, 1), "record 2.0: invalid metadata"),
+        (encoded(2, 2, 0), "record 2.0: invalid metadata"),
+        (encoded(2, 2, 1), "the compaction mark is not 8 bytes long"),
+    ] {
+        let mem = Arc::new(Mem::new());
+        let (history, _) = History::open(mem.clone(), HistoryOptions::default(), &mut |_, _| Ok(())).unwrap();
+        history.append(Revision { main: 2, sub: 0 }, Record { bytes, tombstone: false });
+        history.put_meta(META_COMPACTED, Some(Bytes::from_static(b"short")));
+        history.commit(Bytes::from_static(b"applied"));
+        history.sync().unwrap();
+
+        let error = Store::open(mem, HistoryOptions::default(), &mut |_, _| {}).err().unwrap();
+        assert!(matches!(&error, Error::Corrupt { what, .. } if what.contains(expected)), "{error}");
+    }
+}
+
+#[test]
+fn txn_from_the_log_of_etcd_deletes_keys() {
+    let store = open(&Arc::new(Mem::new()));
+    let mut writer = store.begin();
+    for key in ["a", "b", "c"] {
+        writer.put(&key.into(), &"x".into(), 0);
+    }
+    writer.finish().unwrap();
+
+    let delete = crate::proto::etcdserverpb::DeleteRangeRequest { key: "a".into(), range_end: "c".into(), prev_kv: true };
+    let request = TxnRequest { success: vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }], ..TxnRequest::default() };
+    let mut writer = store.begin();
+    txn::unanswered_txn(&mut writer, &request, &|_| false).unwrap();
+    writer.finish().unwrap();
+    assert_eq!(store.revision(), 3);
+    assert_eq!(store.state().index.live(), 1);
+}
+
 // ---- Executing commands
 
 const LIMITS: WatchLimits = WatchLimits {

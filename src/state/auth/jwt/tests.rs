@@ -192,6 +192,18 @@ fn errors_name_the_invalid_file() {
 }
 
 #[test]
+fn unknown_method_and_missing_key_are_named() {
+    for (method, expected) in [
+        ("none", "sign-method of auth-token is none; there is no such method"),
+        ("HS256", "priv-key of auth-token is missing; HS256 needs it"),
+        ("RS256", "priv-key of auth-token is missing; RS256 needs it"),
+    ] {
+        let error = super::key::Key::open(method, None, None).err().unwrap();
+        assert_eq!(error.to_string(), format!("invalid configuration: {expected}"));
+    }
+}
+
+#[test]
 fn key_files_are_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");

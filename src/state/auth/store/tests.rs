@@ -284,3 +284,14 @@ fn keys_are_derived_for_each_role_and_not_for_each_user() {
     changed(&mut store, &[delete_role("more"), add_role("more"), grant("user7", "more")]);
     assert!(!may_read(&store, b"f"));
 }
+
+#[test]
+fn import_refuses_a_huge_revision_and_unsorted_roles() {
+    for (revision, roles, expected) in
+        [(u64::MAX / 2 + 1, ["a", "b"], "is too large"), (1, ["b", "a"], "are not sorted"), (1, ["a", "a"], "are not sorted")]
+    {
+        let user = User { name: "anna".into(), roles: roles.map(Into::into).to_vec(), ..User::default() };
+        let refusal = AuthStore::stored(false, revision, vec![user], Vec::new()).unwrap_err();
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+}
