@@ -248,9 +248,11 @@ def full_store(mode, network):
 
     delete, usage, compact = fleet.guide.section(section)
     fleet.expect(fleet.etcdctl(delete))
-    assert "NOSPACE" in fleet.expect(alarms), "a deletion alone has freed space"
+    # Nodes compact by themselves, and may do so at any time.
+    assert mode is Nodes or "NOSPACE" in fleet.expect(alarms), "a deletion alone has freed space"
     fleet.values["revision"] = re.search(r"compaction at revision (\d+)", fleet.expect(usage))[1]
-    fleet.expect(fleet.etcdctl(compact))
+    result = fleet.run(fleet.etcdctl(compact))
+    assert result.code == 0 or (mode is Nodes and "has been compacted" in result.output), result.output
     converge(fleet)
 
 
