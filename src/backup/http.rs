@@ -317,10 +317,6 @@ impl Body for ResponseBody {
         self.deadline.as_mut().poll(cx).map(|()| Some(Err(timed_out("no response data", limit))))
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }

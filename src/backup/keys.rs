@@ -244,4 +244,45 @@ mod tests {
         assert!(error.contains("line 2"), "{error}");
         assert!(!error.contains("AGE-SECRET"), "{error}");
     }
+
+    #[test]
+    fn plain_x25519_key_is_accepted() {
+        use age::secrecy::ExposeSecret;
+
+        let keys = Keys::parse(age::x25519::Identity::generate().to_string().expose_secret().as_bytes()).unwrap();
+        assert_eq!(decrypt(&keys, &keys.encrypt(b"text".into()).unwrap()).unwrap(), b"text");
+    }
+
+    #[test]
+    fn other_file_is_neither_overwritten_nor_taken_for_a_key_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key");
+        std::fs::write(&file, vec![b'#'; FILE_BYTES_MAX as usize + 1]).unwrap();
+        assert!(matches!(create_key_file(&file), Err(Error::Config(why)) if why.contains("name a new file")));
+        assert!(matches!(Keys::load(Some(&file)), Err(Error::Config(why)) if why.contains("is larger than")));
+        assert!(matches!(create_key_file(dir.path().join("missing/key")), Err(Error::Io { .. })));
+    }
+
+    #[test]
+    fn error_of_the_store_passes_through_the_encryption() {
+        use crate::backup::store::{BackupInfo, BackupWriter, encrypting};
+
+        /// Has room for this many bytes.
+        struct SmallDisk(usize);
+
+        impl BackupWriter for SmallDisk {
+            fn write(&mut self, bytes: &[u8]) -> Result<()> {
+                self.0 = self.0.checked_sub(bytes.len()).ok_or_else(|| Error::io("write", "disk", io::ErrorKind::StorageFull.into()))?;
+                Ok(())
+            }
+
+            fn finish(self: Box<Self>, _: i64, _: &tokio_util::sync::CancellationToken) -> Result<BackupInfo> {
+                Err(Error::Stopped)
+            }
+        }
+
+        let mut writer = encrypting(Box::new(SmallDisk(10_000)), &Keys::parse(new_key().as_bytes()).unwrap()).unwrap();
+        let written = writer.write(&vec![0; 200_000]);
+        assert!(matches!(&written, Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull), "{written:?}");
+    }
 }

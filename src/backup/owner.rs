@@ -112,3 +112,26 @@ impl Drop for OwnerKeeper {
         self.0.iter().for_each(|(owner, dir)| owner.give(dir));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn new_files_are_handed_over_while_the_server_runs() {
+        const SERVICE: u32 = 12345;
+        let dir = tempfile::tempdir().unwrap();
+        // Only root can give files away.
+        if std::os::unix::fs::chown(dir.path(), Some(SERVICE), Some(SERVICE)).is_err() {
+            return;
+        }
+        let mut keeper = OwnerKeeper::default();
+        keeper.add(dir.path(), dir.path());
+        let file = dir.path().join("new");
+        std::fs::write(&file, "").unwrap();
+
+        // Paused time does not advance while a blocking task runs.
+        assert!(tokio::time::timeout(KEEP_INTERVAL * 3, keeper.run()).await.is_err());
+        assert_eq!(file.metadata().unwrap().uid(), SERVICE);
+    }
+}

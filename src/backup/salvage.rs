@@ -209,3 +209,41 @@ impl Versions {
         self.live.into_iter().filter(|(_, put)| put.revision <= revision).map(|(key, _)| key).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::KeyValue;
+    use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, TxnRequest};
+    use crate::raft::{Proposal, log_id};
+
+    #[test]
+    fn only_writes_that_ignore_the_existing_keys_are_blind() {
+        let put = || PutRequest::new("a", "");
+        for (op, expected) in [
+            (Op::Put(put()), true),
+            (Op::Put(PutRequest { ignore_value: true, ..put() }), false),
+            (Op::Txn(TxnRequest::new().then(put())), true),
+            (Op::Txn(TxnRequest::new().then(PutRequest { ignore_lease: true, ..put() })), false),
+            (Op::Txn(TxnRequest::new().when(Compare::missing("a")).then(put())), false),
+            (Op::Txn(TxnRequest::new().then(DeleteRangeRequest::key("a"))), false),
+            (Op::DeleteRange(DeleteRangeRequest::key("a")), false),
+            (Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 }), true),
+            (Op::LeaseRevoke(LeaseRevokeRequest { id: 1 }), false),
+        ] {
+            let commands = [Op::Put(put()), op.clone()].map(|op| internal::Command { op: Some(op), ..internal::Command::default() });
+            let entry = RaftEntry { log_id: log_id(1, 1), payload: EntryPayload::Normal(Proposal::new(commands.to_vec())) };
+            assert_eq!(is_blind(&entry), expected, "{op:?}");
+        }
+    }
+
+    #[test]
+    fn deleted_key_is_not_reported_as_stale() {
+        let mut versions = Versions::default();
+        for (main, key, tombstone) in [(2, "a", false), (3, "b", false), (4, "a", true)] {
+            let kv = KeyValue { key: key.into(), create_revision: main, mod_revision: main, version: 1, ..KeyValue::default() };
+            versions.add(Revision { main, sub: 0 }, &Record { bytes: kv.encode_to_vec().into(), tombstone });
+        }
+        assert_eq!(versions.keys_unchanged_after(5), [Bytes::from("b")]);
+    }
+}

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use self::fixture::{Fixture, TIMELINE};
-use super::catalog::{Catalog, folder};
+use super::catalog::{Catalog, folder, heartbeat_name};
 use super::replay::RestorePlan;
 use super::restore::restore_planned;
 use super::store::{BackupStore, LOG_OBJECTS_MAX};
@@ -14,8 +14,10 @@ use super::{
     BackupConfig, Destination, Finding, Listing, Owner, RestoreOptions, Soundness, StoreContent, Takeover, choice, rehearse, survey,
 };
 use crate::error::Error;
+use crate::util::checksum::crc32c;
 
 pub(super) mod fixture;
+mod restores;
 
 /// Reads a store, and returns its complaint.
 type Reader = fn(&Arc<dyn BackupStore>) -> Result<(), String>;
@@ -194,6 +196,50 @@ fn failed_read_is_not_reported_as_damage() {
     let listing = Listing::of_store(&*store, true).unwrap();
     assert!(matches!(listing.backups[0].soundness, Soundness::Unreadable(_)), "{listing:?}");
     assert!(matches!(listing.logs[0].soundness, Soundness::Unreadable(_)), "{listing:?}");
+}
+
+#[test]
+fn denied_heartbeat_of_a_cluster_without_a_successor_fails_every_reader() {
+    let fixture = Fixture::new();
+    let store = fixture.with_hook(|name| match name == heartbeat_name(TIMELINE) {
+        true => Err(Error::io("read", name, ErrorKind::PermissionDenied.into())),
+        false => Ok(()),
+    });
+    for (name, read) in READERS {
+        assert!(read(&store).is_err_and(|why| why.contains(&heartbeat_name(TIMELINE))), "{name}");
+    }
+}
+
+#[test]
+fn fault_that_cannot_be_confirmed_is_no_verdict() {
+    let fixture = Fixture::new();
+    let failing = fixture.with_hook(|name| Err(Error::io("list", name, ErrorKind::TimedOut.into())));
+    let outcome = Catalog::read_ends(&*fixture.store).unwrap().conclude(&*failing, |_| Ok(()), |()| true);
+    assert!(matches!(outcome, Err(Error::Io { .. })), "{outcome:?}");
+}
+
+#[test]
+fn backup_with_another_revision_than_its_name_is_damaged() {
+    let fixture = Fixture::new();
+    std::fs::rename(fixture.store.path(&fixture.base(2)), fixture.store.path(&fixture.base(2).replace("-r1.", "-r5."))).unwrap();
+    let listing = Listing::of_store(&*fixture.store, true).unwrap();
+    assert!(matches!(&listing.backups[0].soundness, Soundness::Damaged(why) if why.contains("contains revision 1")), "{listing:?}");
+}
+
+#[test]
+fn segment_of_a_newer_release_is_unreadable_but_not_damaged() {
+    let fixture = Fixture::new();
+    let path = fixture.store.path(&fixture.segment(5));
+    let mut bytes = std::fs::read(&path).unwrap();
+    // Raise the format, which follows the magic bytes, and renew the checksum.
+    bytes[8] = 2;
+    bytes.truncate(bytes.len() - 4);
+    bytes.extend(crc32c(&bytes).to_le_bytes());
+    std::fs::write(path, bytes).unwrap();
+
+    let listing = Listing::of_store(&*fixture.store, true).unwrap();
+    assert!(matches!(&listing.logs[0].soundness, Soundness::Unreadable(why) if why.contains("format 2")), "{listing:?}");
+    assert!(restore(&fixture.store).is_err_and(|why| why.contains("format 2")));
 }
 
 #[test]

@@ -120,6 +120,7 @@ fn opens_each_kind_of_store() {
     for (url, options, want) in [
         ("s3://bucket", &[("aws_proxy_url", "socks5://user:hunter2@proxy")][..], "proxy_url"),
         ("s3://bucket", &[("aws_timeout", "soon")], "timeout"),
+        ("s3://bucket", &[("aws_allow_invalid_certificates", "true")], "certificates are always verified"),
         ("s3://bucket", &[("hunter", "hunter2")], "no option \"hunter\""),
         ("https://example.com/a", &[], "s3://"),
         ("s3://bucket", &[("aws_endpoint", "127.0.0.1:9000")], "aws_endpoint is \"127.0.0.1:9000\"; it must be a URL"),

@@ -1,9 +1,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::backup::tests::fixture::enabling_auth;
 use crate::backup::{ImportCheck, RestoreOptions, check_import, inspect};
 use crate::config::InspectOptions;
-use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest, PutRequest, TxnRequest};
+use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use crate::proto::internal::{self, LeaseExpiry};
 use crate::raft::members::Members;
 use crate::raft::seed::{Seed, write_log, write_state};
@@ -138,7 +139,11 @@ fn unfinished_move_and_unfinished_addition_are_refused() {
     let mut nodes: BTreeMap<_, _> = membership().nodes().map(|(id, member)| (*id, member.clone())).collect();
     nodes.get_mut(&4).unwrap().voter_to_be = true;
     let growing = Membership::new(vec![[1, 2, 3].into()], nodes).unwrap();
-    for (membership, incarnation, reason) in [(membership(), 0, "put etcd's files back"), (growing, 1, "member 4 has not caught up")] {
+    let nodes: BTreeMap<_, _> = membership().nodes().map(|(id, member)| (*id, member.clone())).collect();
+    let joint = Membership::new(vec![[1, 2, 3].into(), [1, 2, 4].into()], nodes).unwrap();
+    for (membership, incarnation, reason) in
+        [(membership(), 0, "put etcd's files back"), (growing, 1, "member 4 has not caught up"), (joint, 1, "the members are changing")]
+    {
         let dir = tempfile::tempdir().unwrap();
         write_member_of(membership, incarnation, dir.path(), None, Vec::new());
         let error = export(dir.path()).unwrap_err().to_string();
@@ -179,4 +184,50 @@ fn erased_state_is_not_blamed_on_the_purged_log() {
         assert!(complaint.contains("member/state") && complaint.contains("lacks the entries 0 to 7"), "{complaint}");
         assert!(!complaint.contains("member/wal"), "{complaint}");
     }
+}
+
+#[test]
+fn uncommitted_transactions_and_users_are_exported() {
+    let dir = tempfile::tempdir().unwrap();
+    let txns = [
+        TxnRequest::new().then(PutRequest::new("b", "")),
+        TxnRequest::new().then(RangeRequest::key("b")).then(DeleteRangeRequest::key("a")),
+        TxnRequest::new().then(TxnRequest::new().then(PutRequest::new("c", ""))),
+        TxnRequest::new().then(DeleteRangeRequest::key("missing")),
+    ];
+    write_member(dir.path(), None, vec![batch([put("a", 0)]), batch(txns.map(Op::Txn)), enabling_auth()]);
+    export(dir.path()).unwrap();
+
+    let check = check(dir.path(), None);
+    assert_eq!(check.contents.map(|found| (found.revision, found.keys, found.users)), Some((5, 2, 1)));
+    assert!(check.warnings.iter().any(|warning| warning.contains("log in again")), "{:?}", check.warnings);
+}
+
+#[test]
+fn removed_or_incomplete_member_is_not_exported() {
+    type Fault = fn(&Path);
+    let faults: [(Fault, &str); 3] = [
+        (|member| std::fs::write(member.join("removed"), "").unwrap(), "removed"),
+        (|member| dir::set_lost_entries(member, Some((TERM, COMMITTED + 1))).unwrap(), "lacks data that it has acknowledged"),
+        (|member| files::remove_tree(&member.join("wal")).unwrap(), "log is missing"),
+    ];
+    for (fault, reason) in faults {
+        let dir = tempfile::tempdir().unwrap();
+        write_member(dir.path(), None, Vec::new());
+        fault(&dir.path().join(MEMBER));
+        let error = export(dir.path()).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+        assert!(dir.path().join("member/state").exists());
+    }
+}
+
+#[test]
+fn import_check_reports_wrong_data_as_a_refusal_and_unreadable_data_as_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = RestoreOptions::new(dir.path());
+    assert!(matches!(check_import(dir.path(), &options), Err(Error::Io { .. })));
+
+    write_member(dir.path(), None, Vec::new());
+    let refusals = check_import(dir.path(), &options).unwrap().refusals;
+    assert!(matches!(&refusals[..], [why] if why.contains("already a data directory of quorate")), "{refusals:?}");
 }

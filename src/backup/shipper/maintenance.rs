@@ -161,3 +161,17 @@ fn is_full(Chain { base, segments, .. }: &Chain) -> bool {
     let is_old = environment::now().duration_since(base.created).is_ok_and(|age| age >= CHAIN_AGE_MAX);
     is_old || segments.len() as u64 >= CHAIN_SEGMENTS_MAX || bytes >= base.bytes.max(CHAIN_BYTES_MIN)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn round_is_due_after_each_quarter_of_a_chain() {
+        for (bytes, segments) in [(1, 1024), (32 << 20, 2)] {
+            let mut growth = Growth::default();
+            let due: Vec<u64> = (1..=2 * segments).filter(|_| growth.add(bytes)).collect();
+            assert_eq!(due, [segments, 2 * segments]);
+        }
+    }
+}

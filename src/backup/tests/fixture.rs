@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use openraft::EntryPayload;
 use prost::Message;
 use tempfile::TempDir;
 
@@ -18,8 +19,13 @@ use crate::backup::keys::Keys;
 use crate::backup::segment::{Segment, Span, TimelineKey, fingerprint};
 use crate::backup::store::{self, BackupInfo, BackupKind, BackupStore, BackupWriter, LastTry};
 use crate::error::Result;
-use crate::proto::internal::{Timeline, TimelinePoint};
+use crate::proto::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use crate::proto::internal::auth_change::Change;
+use crate::proto::internal::command::Users;
+use crate::proto::internal::{AuthChange, Command, Timeline, TimelinePoint};
 use crate::raft::timeline::META_TIMELINE;
+use crate::raft::{Payload, Proposal, encode_payload};
+use crate::state::auth::Caller;
 use crate::state::snapshot::{self, Header, Item};
 use crate::storage::wal::{LogEntry, LogId};
 
@@ -34,6 +40,17 @@ pub struct Fixture {
 
 fn entry(term: u64, index: u64) -> LogEntry {
     LogEntry { id: LogId { term, node: 0, index }, payload: Bytes::from_static(&[0]) }
+}
+
+/// An entry that adds the user `root`, and enables authentication.
+pub(in crate::backup) fn enabling_auth() -> Payload {
+    let changes = [
+        Change::UserAdd(AuthUserAddRequest { name: "root".into(), hashed_password: "$2a$04$hash".into(), ..Default::default() }),
+        Change::UserGrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }),
+        Change::Enable(AuthEnableRequest {}),
+    ];
+    let users = changes.into_iter().map(|change| Some(Users::AuthChange(AuthChange { change: Some(change) })));
+    EntryPayload::Normal(Proposal::new(users.map(|users| Command { users, caller: Some(Caller::host()), ..Command::default() }).collect()))
 }
 
 impl Fixture {
@@ -97,7 +114,18 @@ impl Fixture {
     pub fn ship(&self, term: u64, indexes: Range<u64>) {
         let previous = Some(fingerprint(&entry(term, indexes.start - 1)));
         let entries = indexes.map(|index| entry(term, index)).collect();
-        let segment = Segment { timeline: TIMELINE, revision: 1, created_unix_s: 10, previous, entries };
+        self.write_segment(&Segment { timeline: TIMELINE, revision: 1, created_unix_s: 10, previous, entries });
+    }
+
+    /// Stores a segment with these entries after [`Fixture::END`]. It claims that they lead to `revision`.
+    pub(in crate::backup) fn append(&self, payloads: &[Payload], revision: i64) {
+        let previous = Some(fingerprint(&entry(1, Fixture::END)));
+        let numbered = payloads.iter().zip(Fixture::END + 1..);
+        let entries = numbered.map(|(payload, index)| LogEntry { payload: encode_payload(payload), ..entry(1, index) }).collect();
+        self.write_segment(&Segment { timeline: TIMELINE, revision, created_unix_s: 10, previous, entries });
+    }
+
+    fn write_segment(&self, segment: &Segment) {
         let stored = StoredSegment { timeline: TIMELINE, span: segment.span(), is_encrypted: false, bytes: 0 };
         std::fs::write(self.store.path(&stored.name()), segment.encode()).unwrap();
     }

@@ -392,6 +392,38 @@ async fn hanging_store_delays_no_write_and_shows_in_health() {
 }
 
 #[tokio::test]
+async fn old_chain_gets_a_new_base() {
+    const OLD: &str = "quorate-2020";
+    let site = Site::new();
+    let member = site.start("data").await;
+    member.save("before").await;
+    member.stop().await;
+    for backup in Listing::read(&site.config).unwrap().backups {
+        fs::rename(&backup.path, backup.path.with_file_name(format!("{OLD}{}", &backup.name[OLD.len()..]))).unwrap();
+    }
+
+    let member = site.start("data").await;
+    let has_new_base = |listing: Listing| listing.backups.iter().any(|backup| !backup.name.starts_with(OLD));
+    until("there is a new base", async || Listing::read(&site.config).is_ok_and(has_new_base)).await;
+    member.save("after").await;
+    let expected = member.stop().await;
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+}
+
+#[tokio::test]
+async fn client_cannot_make_continuous_backups_and_debug_output_has_no_secret() {
+    let mut site = Site::new();
+    site.config.store_options = StoreOptions::new([("aws_secret_access_key", "hunter2")]);
+    let member = site.start("data").await;
+    let error = Backups::of(member.client.clone(), site.config.clone()).unwrap_err().to_string();
+    assert!(error.contains("`Backups::start`"), "{error}");
+
+    let shown = format!("{:?}", member.backups);
+    assert!(shown.contains("store") && !shown.contains("hunter2"), "{shown}");
+    member.stop().await;
+}
+
+#[tokio::test]
 async fn emptied_store_gets_a_new_base() {
     let site = Site::new();
     let member = site.start("data").await;
