@@ -330,11 +330,32 @@ mod tests {
     }
 
     #[test]
-    fn password_hash_round_trips() {
-        let add = AuthUserAddRequest { name: "anna".into(), hashed_password: "$2a$04$hash".into(), ..Default::default() };
-        let users = Some(Users::AuthChange(AuthChange { change: Some(Change::UserAdd(add)) }));
-        let data = encode_command(Command { users: users.clone(), ..Command::default() }).unwrap();
-        let Ok(Payload::Command(decoded)) = decode_command(data, 1, &mut Alarms::default()) else { panic!("no command") };
-        assert_eq!(decoded.users, users);
+    fn commands_and_password_hashes_round_trip() {
+        let hash = "$2a$04$hash";
+        let ops = [
+            Op::DeleteRange(DeleteRangeRequest::key("a")),
+            Op::Txn(TxnRequest::new().then(PutRequest::new("a", ""))),
+            Op::Compaction(CompactionRequest { revision: 2, ..Default::default() }),
+        ];
+        let changes = [
+            Change::Enable(AuthEnableRequest {}),
+            Change::Disable(AuthDisableRequest {}),
+            Change::UserAdd(AuthUserAddRequest { name: "anna".into(), hashed_password: hash.into(), ..Default::default() }),
+            Change::UserChangePassword(AuthUserChangePasswordRequest { hashed_password: hash.into(), ..Default::default() }),
+            Change::UserDelete(Default::default()),
+            Change::UserGrantRole(Default::default()),
+            Change::UserRevokeRole(Default::default()),
+            Change::RoleAdd(Default::default()),
+            Change::RoleDelete(Default::default()),
+            Change::RoleGrantPermission(Default::default()),
+            Change::RoleRevokePermission(Default::default()),
+        ];
+        let users = changes.map(|change| (None, Some(Users::AuthChange(AuthChange { change: Some(change) }))));
+
+        for (op, users) in ops.map(|op| (Some(op), None)).into_iter().chain(users) {
+            let data = encode_command(Command { op: op.clone(), users: users.clone(), ..Command::default() }).unwrap();
+            let Ok(Payload::Command(decoded)) = decode_command(data, 1, &mut Alarms::default()) else { panic!("no command") };
+            assert_eq!((&decoded.op, &decoded.users), (&op, &users));
+        }
     }
 }

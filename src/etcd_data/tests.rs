@@ -266,3 +266,40 @@ fn lock_excludes_etcd_but_not_readers() {
     flock(&as_etcd, FlockOperation::LockExclusive).unwrap();
     assert!(matches!(EtcdDirectory::open(dir.path(), None, 1), Err(crate::Error::Locked { .. })));
 }
+
+#[test]
+fn torn_end_of_the_wal_is_dropped_but_damage_is_refused() {
+    type Fault = fn(&mut Vec<u8>);
+    let faults: [(Fault, Option<&str>); 3] = [
+        (|wal| wal.extend([100, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3]), None),
+        (|wal| wal.extend(u64::to_le_bytes(1 << 40)), Some("longer than the file")),
+        (|wal| *wal.iter_mut().rfind(|byte| **byte == b'~').unwrap() = b'!', Some("checksum is wrong")),
+    ];
+    for (fault, refusal) in faults {
+        let dir = Sample { entries: vec![request("", 4, &PutRequest::new("a", "~~~~"))], ..sample() }.write();
+        let path = segments(&dir.path().join("member/wal")).unwrap().remove(0);
+        let mut wal = std::fs::read(&path).unwrap();
+        fault(&mut wal);
+        std::fs::write(&path, wal).unwrap();
+
+        match EtcdDirectory::open(dir.path(), None, 1) {
+            Ok(etcd) => assert_eq!((refusal, etcd.uncommitted()), (None, 1)),
+            Err(error) => assert!(refusal.is_some_and(|why| error.to_string().contains(why)), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn missing_wal_or_snap_file_is_named() {
+    let dir = sample().write();
+    let refusal = || EtcdDirectory::open(dir.path(), None, 1).err().unwrap().to_string();
+    std::fs::remove_file(dir.path().join(format!("member/snap/{TERM:016x}-{SNAPSHOT_INDEX:016x}.snap"))).unwrap();
+    assert!(refusal().contains(".snap") && refusal().contains("it is missing"), "{}", refusal());
+    files::remove_tree(&dir.path().join("member/wal")).unwrap();
+    assert!(refusal().contains("--etcd-wal-dir"), "{}", refusal());
+}
+
+#[test]
+fn member_that_etcd_does_not_list_is_refused() {
+    assert!(Sample { members: &[2], stored_members: &[2], ..sample() }.refusals().contains("lacks this directory's member, 1"));
+}
