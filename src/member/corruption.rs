@@ -475,3 +475,122 @@ impl CorruptionChecker {
         Ok(HashResponse { hash: hash.hash, compacted: hash.compacted, ..HashResponse::default() })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use harness::until;
+
+    use super::*;
+    use crate::error::ApplyError;
+    use crate::member::Member;
+    use crate::member::tests::{LONG_TIMEOUT_MS, put, start_cluster};
+    use crate::proto::peer::GetSnapshotRequest;
+
+    /// Writes one value to each member's store, at the same revision but without the log.
+    async fn diverge(members: &[Arc<Member>], values: [&'static str; 3]) {
+        for (member, value) in members.iter().zip(values) {
+            let store = member.store();
+            let mut writer = store.begin();
+            writer.put(&"diverged".into(), &value.into(), 0);
+            assert!(writer.finish().is_some());
+        }
+
+        put(&members[0]).await.unwrap();
+        for member in members {
+            member.reads.barrier().await.unwrap();
+        }
+    }
+
+    /// Halts a member's state, so that it supplies no hashes.
+    async fn halt(member: &Member) {
+        // A store in memory cannot be removed, but the state is halted first.
+        member.machine.discard().await.unwrap_err();
+        assert!(member.machine.is_halted());
+    }
+
+    /// A comparison by `leader` in which the hash of the member `id` is wrong, although its state is not.
+    async fn false_mismatch(leader: &Member, id: u64) -> Comparison {
+        let mut comparison = leader.corruption.compare_newest(COMPARE_TIMEOUT).await.unwrap();
+        *comparison.hashes.get_mut(&id).unwrap() ^= 1;
+        comparison
+    }
+
+    #[tokio::test]
+    async fn starting_member_of_the_majority_quarantines_the_minority() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        diverge(&members, ["a", "a", "b"]).await;
+
+        members[0].corruption.check_initially().await.unwrap();
+        until("the member is quarantined", async || members[2].is_quarantined()).await;
+        let response = members[2].snapshot_server.get(GetSnapshotRequest::default()).await.unwrap();
+        assert_eq!(response.refused, "its own state is known to be corrupt");
+        put(&members[1]).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn mismatch_without_a_majority_prevents_starts_and_writes() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        diverge(&members, ["a", "b", "c"]).await;
+        let leader = &members[0];
+
+        let refusal = leader.corruption.check_initially().await.unwrap_err().to_string();
+        assert!(refusal.contains("No state has a majority"), "{refusal}");
+
+        let comparison = leader.corruption.compare_newest(COMPARE_TIMEOUT).await.unwrap();
+        assert!(leader.corruption.act_on(comparison, &mut OpenMismatches::default()).await);
+        assert!(leader.machine.is_corrupt(0));
+        assert!(matches!(put(leader).await, Err(Error::Apply(ApplyError::Corrupt))));
+        assert!(!leader.repair.has_source());
+    }
+
+    #[tokio::test]
+    async fn undecided_mismatch_prevents_the_start() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        diverge(&members, ["a", "b", "a"]).await;
+        halt(&members[2]).await;
+
+        let refusal = members[0].corruption.check_initially().await.unwrap_err().to_string();
+        assert!(refusal.contains("Too few voters were compared"), "{refusal}");
+    }
+
+    #[tokio::test]
+    async fn mismatch_that_does_not_recur_is_cleared() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let comparison = false_mismatch(&members[0], members[2].ctx.id()).await;
+
+        let mut open = OpenMismatches::default();
+        assert!(members[0].corruption.act_on(comparison, &mut open).await);
+        assert!(open.suspects.is_empty());
+        assert!(!members[0].machine.has_alarm(AlarmType::Corrupt));
+    }
+
+    #[tokio::test]
+    async fn suspect_that_cannot_be_compared_again_is_not_accused() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let suspect = members[2].ctx.id();
+        let comparison = false_mismatch(&members[0], suspect).await;
+        halt(&members[2]).await;
+
+        let mut open = OpenMismatches::default();
+        assert!(!members[0].corruption.act_on(comparison, &mut open).await);
+        assert!(open.suspects.contains(suspect));
+        assert!(!members[0].machine.has_alarm(AlarmType::Corrupt));
+    }
+
+    #[tokio::test]
+    async fn alarm_that_is_not_committed_does_not_count_as_raised() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        members[1].ctx.fail(Error::Failed("an injected fault".into()));
+        assert!(!members[1].corruption.raise_alarms(&[members[2].ctx.id()]).await);
+    }
+
+    #[tokio::test]
+    async fn compacted_revision_is_skipped() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        put(&members[0]).await.unwrap();
+        members[0].compact(crate::proto::etcdserverpb::CompactionRequest { revision: 2, physical: true }).await.unwrap();
+
+        let response = members[0].corruption.serve(HashRequest { revision: 1, ..HashRequest::default() }).await.unwrap();
+        assert_eq!(response.skipped, ApplyError::Compacted.to_string());
+    }
+}

@@ -409,7 +409,12 @@ impl LeaseKeeper {
 
 #[cfg(test)]
 mod tests {
+    use harness::until;
+
     use super::*;
+    use crate::member::Member;
+    use crate::member::tests::{put, start_server};
+    use crate::proto::etcdserverpb::LeaseGrantRequest;
 
     #[tokio::test]
     async fn grants_fail_at_limit_until_lease_is_revoked() {
@@ -429,5 +434,46 @@ mod tests {
         client.lease_revoke(last).await.unwrap();
         client.lease_grant(0, 600).await.unwrap();
         server.shutdown().await.unwrap();
+    }
+
+    /// Stops the lease clocks, as an election would, and asks for a lease's remaining time. The next entry restarts the clocks.
+    async fn remaining_after_election(member: &Member, id: i64) -> i64 {
+        member.leases.restart_clocks(0);
+        let (remaining, written) = tokio::join!(member.leases.remaining(id), put(member));
+        written.unwrap();
+        remaining.unwrap()
+    }
+
+    #[tokio::test]
+    async fn next_leader_resumes_from_the_checkpoint_unless_the_lease_was_renewed() {
+        let dir = tempfile::tempdir().unwrap();
+        let server = start_server(&dir).await;
+        let member = server.member();
+        let id = server.client().lease_grant(0, 3600).await.unwrap().id;
+        assert!(member.leases.remaining(id).await.unwrap() > 3500);
+
+        let next_checkpoint = || lock(&member.machine.lessor).next_checkpoint();
+        let first = next_checkpoint();
+        member.machine.set_skipped(600 * 1_000_000_000);
+        until("the checkpoint is queued", async || next_checkpoint() > first).await;
+        // This put is applied after the checkpoint.
+        put(member).await.unwrap();
+        let remaining = remaining_after_election(member, id).await;
+        assert!((2900..3100).contains(&remaining), "{remaining}");
+
+        assert_eq!(member.leases.renew(id).await.unwrap(), 3600);
+        assert!(remaining_after_election(member, id).await > 3500);
+        server.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn id_that_a_client_has_chosen_is_skipped() {
+        let cluster = crate::testing::TestCluster::start(1).await.unwrap();
+        let member = cluster.running().remove(0);
+        let grant = async |id| member.lease_grant(LeaseGrantRequest { ttl: 600, id }).await.unwrap().id;
+
+        let first = grant(0).await;
+        grant(first + 1).await;
+        assert_eq!(grant(0).await, first + 2);
     }
 }

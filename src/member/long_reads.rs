@@ -176,4 +176,17 @@ mod tests {
         let outcome: Result<()> = LongReads::new(Handle::current()).run(|_| Err(Error::Timeout)).await;
         assert!(matches!(outcome, Err(Error::Timeout)));
     }
+
+    #[tokio::test]
+    async fn panic_of_a_read_is_its_error_and_frees_its_turn() {
+        let reads = LongReads::new(Handle::current());
+        let outcome: Result<()> = reads
+            .run(|allowance| {
+                allowance.require_turn()?;
+                panic!("a fault in a read")
+            })
+            .await;
+        assert!(matches!(outcome, Err(Error::Failed(_))), "{outcome:?}");
+        assert_eq!(reads.turns.available_permits(), TURNS);
+    }
 }

@@ -367,6 +367,7 @@ pub(super) fn response_bytes(command: &Command, pair_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::member::tests::{LONG_TIMEOUT_MS, start_cluster};
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 
@@ -384,5 +385,20 @@ mod tests {
         assert_eq!(of(txn(vec![get("z", false)], vec![])), usize::MAX);
         let inner = TxnRequest { compare: vec![], success: vec![get("", false)], failure: vec![] };
         assert_eq!(of(txn(vec![RequestOp { request: Some(Request::RequestTxn(inner)) }], vec![])), 100);
+    }
+
+    #[tokio::test]
+    async fn command_waits_for_room_to_be_forwarded_until_its_deadline() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let proposer = &members[1].proposer;
+        let put = || Command::of(Op::Put(PutRequest { key: "key".into(), ..PutRequest::default() }));
+        let reserved = proposer.forwarded.reserve(proposer.ctx.options.budget.proposal_bytes).await.unwrap();
+
+        let refused = proposer.forward(put(), Instant::now()).await;
+        assert!(matches!(refused, Err(Error::Apply(ApplyError::TooManyRequests))));
+
+        let (reply, ()) = tokio::join!(proposer.forward(put(), proposer.ctx.deadline()), async { drop(reserved) });
+        assert!(matches!(reply, Ok(Reply::Put(_))));
+        assert_eq!(members[1].store().revision(), 2);
     }
 }

@@ -405,3 +405,31 @@ impl StateRepair {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::member::tests::{LONG_TIMEOUT_MS, put, start_cluster, start_server};
+
+    #[tokio::test]
+    async fn state_that_does_not_fit_is_not_fetched() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let (id, peer) = members[0].membership.members().1.into_iter().find(|(id, _)| *id != members[0].ctx.id()).unwrap();
+        let source = |state_bytes| RepairSource {
+            client: members[0].ctx.network.client(id, &peer.member),
+            condition: Condition { state_bytes, ..Condition::default() },
+        };
+        // The members of the cluster are in memory, where the space has no limit.
+        let dir = tempfile::tempdir().unwrap();
+        let server = start_server(&dir).await;
+        let member = server.member();
+
+        let refusal = member.repair.replace(&source(1 << 60), member.ctx.dir.as_ref().unwrap()).await.unwrap_err().to_string();
+        assert!(refusal.ends_with(&format!("{} bytes of free space are needed", (2 << 60) + OVERHEAD_BYTES)), "{refusal}");
+        put(member).await.unwrap();
+
+        // An earlier release reports no size.
+        member.repair.check_room(&source(0)).await.unwrap();
+        server.shutdown().await.unwrap();
+    }
+}

@@ -327,3 +327,48 @@ impl SnapshotReceiver {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use harness::until;
+
+    use super::*;
+    use crate::member::tests::{LONG_TIMEOUT_MS, start_cluster};
+
+    /// Five bytes of snapshot 1.
+    fn chunk(offset: u64) -> PutSnapshotRequest {
+        PutSnapshotRequest { id: 1, term: 1, offset, bytes: "chunk".into(), crc32c: crc32c(b"chunk") }
+    }
+
+    #[tokio::test]
+    async fn snapshot_is_refused_during_a_fetch_or_without_a_vote() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let receiver = &members[1].snapshot_receiver;
+
+        let fetching = receiver.fetching.lock().await;
+        assert_eq!(receiver.put(chunk(0)).await.unwrap().refused, Problem::Rebuilding.description());
+        drop(fetching);
+        assert_eq!(receiver.put(chunk(0)).await.unwrap().have, 5);
+
+        let response = receiver.install(InstallSnapshotRequest { id: 1, size: 5, vote: None, last: None }).await.unwrap();
+        assert_eq!(response.outcome, Some(Outcome::Refused("the request lacks the leader's vote or the last entry".into())));
+    }
+
+    #[tokio::test]
+    async fn transfer_starts_over_after_a_failed_write_or_a_timeout() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let receiver = &members[1].snapshot_receiver;
+
+        // No file can grow beyond this offset.
+        let offset = i64::MAX as u64;
+        receiver.put(chunk(0)).await.unwrap();
+        receiver.incoming.lock().await.as_mut().unwrap().have = offset;
+        assert!(matches!(receiver.put(chunk(offset)).await, Err(Error::Io { .. })));
+        assert_eq!(receiver.put(chunk(offset)).await.unwrap().have, 0);
+
+        assert_eq!(receiver.put(chunk(0)).await.unwrap().have, 5);
+        receiver.incoming.lock().await.as_mut().unwrap().last_chunk -= IDLE_TIMEOUT;
+        until("the transfer is dropped", async || receiver.incoming.lock().await.is_none()).await;
+        assert_eq!(receiver.put(chunk(5)).await.unwrap().have, 0);
+    }
+}

@@ -1,4 +1,4 @@
-//! Tests of a member's guards in a running cluster: against pauses, refusals by peers, and lost entries.
+//! Tests of a member's guards in a running cluster: against pauses, refusals by peers, earlier releases, and lost entries.
 
 use std::sync::mpsc;
 
@@ -9,11 +9,16 @@ use tokio::time::sleep;
 use super::*;
 use crate::error::ApplyError;
 use crate::net::peer::DUPLICATE;
-use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
-use crate::proto::internal::Command;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, DeleteRangeRequest,
+    LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Op;
-use crate::proto::peer::AppendRequest;
+use crate::proto::internal::{Command, MemberAttributes, Timeline, timeline_change};
 use crate::proto::peer::append_response::Outcome;
+use crate::proto::peer::{AppendRequest, GetSnapshotRequest};
 use crate::proto::stream::Problem;
 use crate::raft::{log_id, log_id_to_proto, vote_to_proto};
 use crate::state::auth::Caller;
@@ -165,7 +170,7 @@ async fn restart_and_late_heartbeat_are_no_loss_of_entries() {
     assert_eq!(restarted.fitness.problem(), Problem::None);
 }
 
-async fn start_server(dir: &tempfile::TempDir) -> crate::Server {
+pub(super) async fn start_server(dir: &tempfile::TempDir) -> crate::Server {
     crate::Server::start(crate::Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap()
 }
 
@@ -259,4 +264,168 @@ async fn leadership_moves_only_to_a_member_that_still_responds() {
     assert_eq!(members[0].leadership.term(), term);
 
     members[0].transfer.move_leader_when_ready(members[1].ctx.id()).await.unwrap();
+}
+
+#[tokio::test]
+async fn txn_with_a_long_walk_is_checked_and_then_applied() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let member = cluster.running().remove(0);
+    let keys = crate::state::mvcc::range::INLINE_KEYS + 2;
+    member.txn(Caller::host(), txn_of_puts(0..keys)).await.unwrap();
+
+    let mut txn = txn_of_puts(keys..keys + 1);
+    txn.success.push(RequestOp::from(RangeRequest { key: "0".into(), range_end: "a".into(), revision: 2, ..RangeRequest::default() }));
+    let response = member.txn(Caller::host(), txn).await.unwrap();
+    assert_eq!(member.store().revision(), 3);
+    let Some(Response::ResponseRange(range)) = &response.responses[1].response else { panic!("{response:?}") };
+    assert_eq!(range.kvs.len(), keys);
+}
+
+/// Puts the keys `0..count`, with 512 KiB each.
+async fn put_large_values(member: &Member, count: usize) {
+    for key in 0..count {
+        let put = PutRequest { key: key.to_string().into(), value: vec![7; 512 << 10].into(), ..PutRequest::default() };
+        member.put(Caller::host(), put).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn follower_returns_the_previous_values_of_a_large_deletion() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    put_large_values(&members[0], 3).await;
+
+    let delete = DeleteRangeRequest { key: "0".into(), range_end: "a".into(), prev_kv: true };
+    let response = members[1].delete_range(Caller::host(), delete).await.unwrap();
+    assert_eq!(response.deleted, 3);
+    assert_eq!(response.prev_kvs.len(), 3);
+}
+
+#[tokio::test]
+async fn snapshot_is_served_in_order_to_one_member_at_a_time() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let member = cluster.running().remove(0);
+    put_large_values(&member, 4).await;
+    let get = async |id, offset| member.snapshot_server.get(GetSnapshotRequest { id, offset, is_sha256_optional: true }).await.unwrap();
+
+    let first = get(1, 0).await;
+    assert!(!first.end);
+    let next = first.bytes.len() as u64;
+    for (id, offset, refusal) in [
+        (2, 0, "another snapshot is being fetched from it"),
+        (2, next, "there is no such snapshot any more"),
+        (1, next + 1, "the snapshot has no chunk at this offset"),
+        (1, next, ""),
+    ] {
+        assert_eq!(get(id, offset).await.refused, refusal);
+    }
+}
+
+#[tokio::test]
+async fn health_check_passes_with_a_large_value_at_its_key() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let member = cluster.running().remove(0);
+    let put = PutRequest { key: "health".into(), value: vec![7; 64 << 10].into(), ..PutRequest::default() };
+    member.put(Caller::host(), put).await.unwrap();
+    member.check_readable(true).await.unwrap();
+}
+
+#[tokio::test]
+async fn timeline_of_an_earlier_release_keeps_its_id_and_gets_the_peer_urls() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let member = &members[0];
+    let name = timeline_change::Change::Name(Timeline { id: 7, ..Timeline::default() });
+    member.proposer.propose_own(crate::raft::timeline::command(name, Vec::new())).await.unwrap();
+
+    member.name_timeline().await;
+    let timeline = member.timeline();
+    assert_eq!(timeline.id, 7);
+    assert_eq!(timeline.peer_urls, member.voter_urls().into_keys().collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn damaged_record_of_lost_entries_is_rewritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_server(&dir).await;
+    let member_dir = server.member().dir().unwrap().to_owned();
+    let lost = lost_entries::LostEntries::new(server.member().ctx.clone());
+    lost.record(log_id(2, 9)).await.unwrap();
+
+    std::fs::write(member_dir.join("lost-entries"), "damaged").unwrap();
+    lost.scrub().await.unwrap();
+    assert_eq!(crate::storage::dir::lost_entries(&member_dir).unwrap(), Some((2, 9)));
+    drop(lost);
+    server.shutdown().await.unwrap();
+}
+
+/// Publishes whether the member `id` has declared its support for users.
+async fn publish_support(leader: &Member, id: u64, knows_users: bool) {
+    let attributes = MemberAttributes { knows_users, ..lock(&leader.machine.members).attributes(id).unwrap().clone() };
+    leader.proposer.propose_own(Command::of(Op::MemberAttributes(attributes))).await.unwrap();
+}
+
+#[tokio::test]
+async fn first_change_to_users_needs_an_answer_from_each_undeclared_member() {
+    let (cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let leader = members[0].clone();
+    let running = members[1].ctx.id();
+    let stopped = members[2].ctx.id();
+    drop(members);
+    cluster.stop_member(2).await.unwrap();
+    publish_support(&leader, running, false).await;
+    publish_support(&leader, stopped, false).await;
+    let add_role = async || leader.users.change(Caller::host(), Change::RoleAdd(AuthRoleAddRequest { name: "role".into() })).await;
+
+    let refused = add_role().await;
+    let Err(Error::Refused { code, message }) = &refused else { panic!("{refused:?}") };
+    assert_eq!(*code, tonic::Code::FailedPrecondition as i32);
+    assert!(message.starts_with(&format!("etcdserver: member {stopped:x} ")), "{message}");
+    assert!(message.contains("does not say whether its release has users and roles"), "{message}");
+    assert!(leader.auth().is_unused());
+
+    publish_support(&leader, stopped, true).await;
+    add_role().await.unwrap();
+}
+
+/// Enables authentication. Returns the login request of the user `root`.
+async fn enable_authentication(member: &Member) -> AuthenticateRequest {
+    for change in [
+        Change::UserAdd(AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..AuthUserAddRequest::default() }),
+        Change::RoleAdd(AuthRoleAddRequest { name: "root".into() }),
+        Change::UserGrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }),
+        Change::Enable(AuthEnableRequest {}),
+    ] {
+        member.users.change(Caller::host(), change).await.unwrap();
+    }
+    AuthenticateRequest { name: "root".into(), password: "secret".into() }
+}
+
+#[tokio::test]
+async fn lagging_member_catches_up_before_it_judges_a_token() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let login = enable_authentication(&members[0]).await;
+    members[1].reads.barrier().await.unwrap();
+    let users = &members[1].users;
+
+    let paused = pause(&members[1]);
+    let token = members[0].users.log_in(login).await.unwrap();
+    let Err(Unidentified::NotApplied(index)) = users.identify(Some(token.as_bytes()), None, false) else {
+        panic!("the paused member has judged the token")
+    };
+    drop(paused);
+    assert_eq!(users.identify_later(Some(token.as_bytes()), None, index).await.unwrap().user, "root");
+
+    // The log may never reach the index of a token from before a restore.
+    assert_eq!(users.identify_later(Some("old.1000000".as_bytes()), None, 1_000_000).await.unwrap(), Caller::invalid());
+}
+
+#[tokio::test]
+async fn member_without_a_token_provider_refuses_logins_and_tokens() {
+    let mut options = TestOptions::default();
+    options.config.auth_token.clear();
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    let member = cluster.running().remove(0);
+    let login = enable_authentication(&member).await;
+
+    assert!(matches!(member.users.log_in(login).await, Err(Error::Apply(ApplyError::AuthFailed))));
+    assert!(matches!(member.users.identify(Some("token.1".as_bytes()), None, true), Err(Unidentified::InvalidToken)));
 }

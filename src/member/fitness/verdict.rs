@@ -243,6 +243,12 @@ mod tests {
     }
 
     #[test]
+    fn removed_leader_steps_down_without_a_transfer() {
+        let removed = LeaderView { is_removed: true, ..view(Problem::None, &[1, 2, 3]) };
+        assert_eq!(removed.verdict(), Some(StepDown { reason: Reason::Removed, transferee: None }));
+    }
+
+    #[test]
     fn leader_that_lags_because_of_a_long_entry_stays() {
         for problem in [Problem::ApplyBacklog, Problem::StateStalled] {
             let lagging = LeaderView { state_wait: Duration::from_secs(4), ..view(problem, &[1, 2, 3]) };

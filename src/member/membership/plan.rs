@@ -325,6 +325,12 @@ pub(super) mod tests {
         assert_eq!(refused(&view, &Change::Remove(3)), None);
     }
 
+    #[test]
+    fn unhealthy_cluster_accepts_a_member_without_strict_checks() {
+        let add = Change::Add(AddMember { peer_urls: url(9), learner: false });
+        assert!(matches!(view(3, &[(3, DOWN)]).plan(&add, &mut || 99, false), Ok((99, _))));
+    }
+
     /// The expected outcomes are those of etcd 3.5.
     #[test]
     fn checks_match_etcd() {
@@ -364,6 +370,7 @@ pub(super) mod tests {
             // These two differ from etcd, which promotes both and may lose its quorum as a result.
             (4, &[(4, MemberStatus { active: false, ..LEARNER })], Change::Promote(4), Some(LearnerNotReady)),
             (4, &[(4, LEARNER), (2, DOWN), (3, DOWN)], Change::Promote(4), Some(UnhealthyCluster)),
+            (4, &[(4, LEARNER), (2, UNSTARTED), (3, UNSTARTED)], Change::Promote(4), Some(NotEnoughStarted)),
         ] {
             assert_eq!(refused(&view(n, but), &change), outcome, "{n} {but:?} {change:?}");
         }

@@ -497,6 +497,15 @@ mod tests {
     }
 
     #[test]
+    fn malformed_request_is_refused() {
+        let mut without_node = servers(&[8, 9], &[]);
+        without_node.members[1].node.clear();
+        for request in [servers(&[], &[]), without_node] {
+            assert!(matches!(plan(&view(1, &[]), &request), Err(Error::Failed(_))), "{request:?}");
+        }
+    }
+
+    #[test]
     fn ineligible_servers_are_refused_with_a_reason() {
         use reason::*;
         let alive = Enlist { even_alive: true, ..servers(&[9], &[3]) };
