@@ -246,6 +246,7 @@ mod tests {
     }
 
     #[test]
+    #[allow(deprecated, reason = "older age tools generate only this kind of key")]
     fn plain_x25519_key_is_accepted() {
         use age::secrecy::ExposeSecret;
 

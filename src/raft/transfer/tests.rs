@@ -17,6 +17,7 @@ use super::fetch::FetchError;
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::frame::{Decoder, Header, kind};
 use crate::net::peer::{Handler, Method, Transport};
+use crate::net::tls::ClientCertificate;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::proto::internal::{LogId, Member, command::Op};
 use crate::proto::peer::install_snapshot_response::Outcome;
@@ -43,6 +44,10 @@ struct AdmitsAll;
 
 impl Handler for AdmitsAll {
     fn admit(&self, _: &Hello) -> Result<(), Status> {
+        Ok(())
+    }
+
+    fn check_certificate(&self, _: &Hello, _: &ClientCertificate) -> Result<(), Status> {
         Ok(())
     }
 
