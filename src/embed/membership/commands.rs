@@ -17,7 +17,7 @@ use crate::embed::bootstrap::wire;
 use crate::embed::cluster::certificates;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::record::{ACTIVATION_DELAY, unite};
-use crate::embed::cluster::refusal::{NO_CLIENT, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, no_own_ca, refusal};
+use crate::embed::cluster::refusal::{NO_CLIENT, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, UNREACHABLE, no_own_ca, refusal};
 use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
 use crate::embed::recovery::{rebuild, survey};
@@ -177,7 +177,9 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
         let by = host_port(&client.who.peer_url).to_owned();
         match execute_or_forward(node, MembershipChange::Replace { server, by, even_alive: true }).await {
             // These refusals concern only this client, so try the next.
-            Err(Error::Ineligible { reason, what }) if [UNREACHABLE, NOT_ELIGIBLE, NOT_A_CLIENT].contains(&&*reason) => {
+            Err(Error::Ineligible { reason, what })
+                if [UNREACHABLE, NO_CLUSTER, OTHER_CLUSTER, NOT_ELIGIBLE, NOT_A_CLIENT].contains(&&*reason) =>
+            {
                 failure = Error::Ineligible { reason, what };
             }
             outcome => return outcome,
