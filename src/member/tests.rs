@@ -271,7 +271,7 @@ async fn txn_with_a_long_walk_is_checked_and_then_applied() {
     let cluster = TestCluster::start(1).await.unwrap();
     let member = cluster.running().remove(0);
     let keys = crate::state::mvcc::range::INLINE_KEYS + 2;
-    member.txn(Caller::host(), txn_of_puts(0..keys)).await.unwrap();
+    assert!(member.txn(Caller::host(), txn_of_puts(0..keys)).await.unwrap().succeeded);
 
     let mut txn = txn_of_puts(keys..keys + 1);
     txn.success.push(RequestOp::from(RangeRequest { key: "0".into(), range_end: "a".into(), revision: 2, ..RangeRequest::default() }));

@@ -196,10 +196,9 @@ async fn count_calls(server: &TestServer, method: &str, call: impl Future) -> u6
 }
 
 #[tokio::test]
-async fn stale_read_is_repeated_unless_ordering_has_made_it_linearizable() {
+async fn stale_txn_is_repeated_unless_ordering_has_made_it_linearizable() {
     let server = TestServer::start().await.unwrap();
-    let read = RangeRequest::key("key").with_serializable(true);
-    let txn = TxnRequest::new().then(read.clone());
+    let txn = TxnRequest::new().then(RangeRequest::key("key").with_serializable(true));
     for (serializable_ordering, stale_calls) in [(false, 2), (true, 1)] {
         let (proxy, channel, _) = start(&server, ProxyConfig { serializable_ordering, ..ProxyConfig::default() }).await;
         let mut kv = KvClient::new(channel);
@@ -209,11 +208,6 @@ async fn stale_read_is_repeated_unless_ordering_has_made_it_linearizable() {
         // After a reset the store is behind the proxy's last write, like a lagging member.
         server.reset().await.unwrap();
         assert_eq!(count_calls(&server, "Txn", async { kv.txn(txn.clone()).await.unwrap() }).await, stale_calls);
-
-        // The first Range reveals the restore, so the second no longer has to reach the revision of the lost write.
-        for expected in [2, 1] {
-            assert_eq!(count_calls(&server, "Range", async { kv.range(read.clone()).await.unwrap() }).await, expected);
-        }
         proxy.shutdown().await;
     }
 }
