@@ -375,6 +375,21 @@ pub(super) fn txn_cost(txn: &TxnRequest) -> u64 {
 mod tests {
     use super::*;
     use crate::member::tests::{put, start_cluster};
+    use crate::state::auth::Caller;
+    use crate::testing::{TestCluster, TestOptions};
+
+    /// The store is nearly empty, but the same request would only raise the alarm again.
+    #[tokio::test]
+    async fn alarm_of_a_large_request_stands_until_space_is_freed() {
+        let mut options = TestOptions { members: 1, ..TestOptions::default() };
+        options.config.quota_backend_bytes = 100_000;
+        let cluster = TestCluster::start_with(options).await.unwrap();
+        let member = cluster.running().remove(0);
+
+        let refused = member.put(Caller::host(), PutRequest::new("key", vec![0_u8; 200_000])).await;
+        assert!(matches!(refused, Err(Error::Apply(ApplyError::NoSpace))), "{refused:?}");
+        assert_eq!([false, true].map(|is_freed| member.maintenance.should_disarm(member.ctx.id(), is_freed)), [false, true]);
+    }
 
     #[tokio::test]
     async fn periodic_compaction_runs_once_in_each_period() {

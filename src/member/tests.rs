@@ -18,7 +18,7 @@ use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, MemberAttributes, Timeline, timeline_change};
 use crate::proto::peer::append_response::Outcome;
-use crate::proto::peer::{AppendRequest, GetSnapshotRequest};
+use crate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest};
 use crate::proto::stream::Problem;
 use crate::raft::{log_id, log_id_to_proto, vote_to_proto};
 use crate::state::auth::Caller;
@@ -182,6 +182,7 @@ async fn panic_of_a_task_stops_the_member() {
 
     assert!(matches!(server.stopped().await, Err(Error::Failed(_))));
     assert!(!server.readiness().is_ready);
+    server.member().snapshot_receiver.install(InstallSnapshotRequest::default()).await.unwrap_err();
     server.shutdown().await.unwrap_err();
     start_server(&dir).await.shutdown().await.unwrap();
 }
@@ -239,6 +240,7 @@ async fn member_that_sheds_its_clients_refuses_grants_and_large_responses() {
     // The member's own check would end the shedding.
     let _paused = pause(follower);
     follower.ctx.set_shedding(true);
+    assert!(*follower.shedding().borrow(), "the streams of its clients must end");
 
     let grant = follower.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).map(Result::unwrap_err);
     let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };

@@ -7,6 +7,11 @@ use std::time::Instant;
 
 use super::worker::{POLL_INTERVAL, REWRITE_BYTES_MIN, REWRITE_PAUSE, SYNC_BYTES};
 use super::*;
+use crate::member::raft_service::RaftService;
+use crate::member::tests::{LONG_TIMEOUT_MS, start_cluster};
+use crate::member::write_pacer::WritePacer;
+use crate::proto::peer::AppendRequest;
+use crate::raft::vote_to_proto;
 use crate::state::mvcc::Store;
 use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
@@ -86,10 +91,32 @@ fn compaction_completes_on_idle_store() {
     wait_for("the compaction", || *compacted.borrow() == wanted);
     assert_eq!((stored_records(&disk), store.history().pending_dead_records()), (1, 0));
     wait_for("the space", || disk.dump().values().map(Bytes::len).sum::<usize>() < 1000);
+    let (_, steps) = background.compaction_times();
+    assert!(steps.counts.iter().sum::<u64>() > 0, "the metrics must count the steps");
     background.stop();
     assert!(lock(&failure.0).is_none());
     store.check().unwrap();
     assert!(store.get(b"key", 0).unwrap().is_some());
+}
+
+#[tokio::test]
+async fn empty_append_is_answered_while_writes_are_delayed() {
+    let options = HistoryOptions { unwritten_bytes: 1000, ..HistoryOptions::default() };
+    let store = Arc::new(Store::open(Arc::new(Mem::new()), options, &mut |_, _| {}).unwrap().0);
+    // With the writer stopped and the clock standing still, the delay never ends.
+    let background = Arc::new(start(&store, &ReportedFailure::default(), Arc::new(|| Duration::ZERO)));
+    background.stop();
+    write(&store, 100);
+    let is_following = true;
+    background.admit(1 << 20, is_following).unwrap();
+    background.admit(0, is_following).unwrap_err();
+
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let follower = &members[1];
+    let pacer = WritePacer { ctx: follower.ctx.clone(), background };
+    let service = RaftService::new(follower.ctx.clone(), follower.fitness.clone(), pacer);
+    let heartbeat = AppendRequest { vote: Some(vote_to_proto(&members[0].ctx.vote().unwrap())), ..AppendRequest::default() };
+    tokio::time::timeout(TIMEOUT, service.append(heartbeat)).await.unwrap().unwrap();
 }
 
 /// Compactions, rewrites and shutdown complete even when throttled by continuous writes.

@@ -87,6 +87,15 @@ mod tests {
     }
 
     #[test]
+    fn equally_long_wait_renews_the_latency() {
+        let mut disk = StallDetector::default();
+        poll_all(&mut disk, [Some(7); 11]);
+        poll_all(&mut disk, [Some(8); 11]);
+        poll_all(&mut disk, [None; 20]);
+        assert_eq!(disk.latency(), TIMEOUT);
+    }
+
+    #[test]
     fn stall_is_forgotten_gradually() {
         let mut disk = StallDetector::default();
         assert_eq!(poll_all(&mut disk, [Some(7); 11]), (1000, 1000));

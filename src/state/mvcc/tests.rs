@@ -10,8 +10,10 @@ use proptest::prelude::*;
 use self::commands::*;
 use super::model::both::{collect, poll};
 use super::range::{HOLD_BYTES, RangeScan};
+use super::usage::UsageScan;
 use super::watch::{Batch, Session, WatchHub, WatchLimits};
 use super::*;
+use crate::proto::diagnostics::UsageRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest};
@@ -373,6 +375,24 @@ fn put_many(store: &Store, times: usize) {
 }
 
 /// Even the superseded records of a single key are marked a few at a time; after a crash the store finds the unmarked records again.
+/// A Txn may delete a key and put it again. A compaction at that revision removes the tombstone too.
+#[test]
+fn usage_omits_the_records_that_a_compaction_has_yet_to_remove() {
+    let store = filled(1);
+    let key = Bytes::from_static(b"k000000");
+    let mut writer = store.begin();
+    writer.delete(&key);
+    writer.put(&key, &Bytes::new(), 0);
+    writer.finish().unwrap();
+    store.compact(store.revision()).unwrap();
+    store.history().commit(Bytes::new());
+
+    let mut scan = UsageScan::new(&store, UsageRequest { depth: 1, ..UsageRequest::default() });
+    let usage = scan.step().unwrap().unwrap();
+    let total = usage.total.unwrap();
+    assert_eq!((total.keys, total.history_revisions, usage.compactable_bytes), (1, 0, 0));
+}
+
 #[test]
 fn one_key_with_many_revisions_is_compacted_in_steps() {
     let mem = Arc::new(Mem::new());

@@ -617,6 +617,15 @@ mod tests {
         assert_eq!(Block::build(&full[..1]).0.len(), BLOCK_BYTES);
     }
 
+    /// The tombstones of a large delete are stored in such blocks.
+    #[test]
+    fn block_with_the_most_records_is_read() {
+        let tombstones: Vec<BlockItem> = (2..).map(|main| item(main, b"x", true)).take(BLOCK_RECORDS_READ).collect();
+        let (built, _) = Block::build(&tombstones);
+        let (block, _) = Block::read(Revision { main: 2, sub: 0 }, built.bytes().clone()).unwrap();
+        assert_eq!(block.count(), BLOCK_RECORDS_READ);
+    }
+
     #[test]
     fn large_record_is_split_into_chunks() {
         let record = Record { bytes: Bytes::from(vec![7; CHUNK_BYTES * 2 + 1]), tombstone: false };

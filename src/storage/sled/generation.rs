@@ -535,3 +535,20 @@ fn files_below(path: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(path) else { return 0 };
     entries.flatten().filter_map(|entry| entry.metadata().ok()).filter(|meta| meta.is_file()).map(|meta| meta.len()).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sync_without_new_writes_does_not_reach_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut generation = Generation::create(dir.path(), 1, true, None).unwrap();
+        // A pipe cannot be synced, so any attempt fails.
+        let (_reader, writer) = std::io::pipe().unwrap();
+        generation.file = std::os::fd::OwnedFd::from(writer).into();
+
+        generation.sync().unwrap();
+        generation.recycling_barrier().unwrap_err();
+    }
+}

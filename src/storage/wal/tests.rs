@@ -673,6 +673,9 @@ fn queue_is_bounded() {
     let disk = SimDisk::new(10);
     // A write may wait for the next segment to be filled with zeros, which is slow on the simulated disk.
     let (wal, _) = open(&disk, options(4 << 20)).unwrap();
+    // An empty queue accepts a request of any size, which could otherwise never be written.
+    wal.shared.lock().admit(MAX_QUEUED_BYTES + 1, 0, QueueLimit::Enforced).unwrap();
+
     let answers = Answers::new();
     disk.hold_syncs(true);
     let megabyte = Bytes::from(vec![0; 1 << 20]);

@@ -198,6 +198,23 @@ async fn port_in_use_error_names_the_setting() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn leader_logs_the_silence_and_the_return_of_a_member() {
+    // The election timeout is long enough that the leader keeps leading on a busy machine.
+    let flags = ["--election-timeout=3000"];
+    let mut trio = Cluster::builder(quorate().program()).build();
+    (0..3).for_each(|at| trio[at].spawn_with(&flags));
+    trio.until_serving().await;
+    let leader = trio.leader_among(&[0, 1, 2]).await;
+    let absent = (leader + 1) % 3;
+
+    trio[absent].kill();
+    until("the warning", async || trio[leader].log().contains("a member does not respond")).await;
+    trio[absent].spawn_with(&flags);
+    until("the return is logged", async || trio[leader].log().contains("a member is active again")).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn member_add_succeeds_at_once_or_logs_absent_members() {
     let mut trio = Cluster::builder(quorate().program()).build();
     // The election timeout is long enough that no member counts as absent on a busy machine.

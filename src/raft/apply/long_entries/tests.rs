@@ -130,6 +130,8 @@ async fn long_entry_leaves_the_thread_and_has_the_same_effect() {
         let mut receiving = pin!(elsewhere.receive(&entry, true, &mut inline_ops));
         assert!(receiving.as_mut().now_or_never().is_none());
         assert!(elsewhere.hold().now_or_never().is_none(), "the state must not be replaced meanwhile");
+        // A leader that lags because of this entry must not hand over.
+        assert!(lock(&elsewhere.long_entry_times).is_busy(elsewhere.now(), Duration::ZERO..Duration::MAX));
         // A pause of the gate takes effect after the entry.
         elsewhere.pause();
         assert_eq!(receiving.await.unwrap(), expected);

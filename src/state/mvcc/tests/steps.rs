@@ -74,6 +74,16 @@ fn canceled_reads_stop_even_in_a_turn() {
 }
 
 #[test]
+fn txn_that_walks_many_keys_and_returns_none_waits_for_a_turn() {
+    let store = filled(KEYS);
+    let txn = TxnRequest::new().then(RangeRequest { min_mod_revision: store.revision() + 1, ..all_keys() });
+    let Started::Long(long) = read_txn::start(&store, &txn) else { panic!("the Txn is short") };
+    let ((response, _), steps) = in_steps(|allowance| long.run(allowance, &mut Default::default()));
+    assert!(response.unwrap().range(0).unwrap().kvs.is_empty());
+    assert_eq!(steps, 2);
+}
+
+#[test]
 fn large_previous_pairs_are_encoded_elsewhere() {
     for (value_bytes, fragment, is_long) in [(100, false, false), (1 << 20, false, true), (1 << 20, true, true)] {
         let (_, store, hub) = furnished(LIMITS);

@@ -144,16 +144,17 @@ fn rejects_inconsistent_values_with_valid_checksums() {
     }
 }
 
-/// The intact records and the losses of a damaged [`sample`].
+/// The intact records and the losses of a damaged history, such as the [`sample`], whose newest revision is 59.
 fn salvaged(values: Content) -> (BTreeMap<Revision, Record>, Losses) {
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
     Sled::open(&state).unwrap().apply(&WriteBatch { puts: values.into_iter().collect(), deletes: Vec::new() }).unwrap();
 
     let store = DamagedStore::open_copy(&state, &dir.path().join("copy")).unwrap();
-    let mut intact = BTreeMap::new();
+    let mut intact = BTreeMap::<Revision, Record>::new();
     let read = DamagedHistory::open(store).unwrap().read(59, &mut |found| {
         if let Salvaged::Intact(rev, record) = found {
+            assert!(intact.keys().all(|earlier| *earlier < rev), "{rev:?} is visited twice, or out of order");
             intact.insert(rev, record);
         }
         Ok(())
@@ -169,11 +170,13 @@ fn salvage_reports_truncated_missing_and_overlapping_blocks() {
     let Some(Key::Block(second)) = values.keys().nth(1).and_then(|key| Key::decode(key)) else { panic!("the sample has one block") };
     let later = live.clone().split_off(&second);
     let overlapping = Key::Block(next_revision(rev(2))).encode();
+    let at_last_record = Key::Block(rev(second.main - 1)).encode();
 
     for (case, key, value, expected, revisions, is_unlocated) in [
         ("truncated", &first, Some(values[&first].slice(..10)), &later, 2..=second.main - 1, false),
         ("missing", &first, None, &later, 1..=59, true),
         ("overlapping", &overlapping, Some(values[&first].clone()), &live, 1..=59, true),
+        ("overlapping by one", &at_last_record, Some(values[&first].clone()), &live, 1..=59, true),
     ] {
         let backend = memory(values.clone());
         backend.tamper(key, value);
@@ -183,4 +186,21 @@ fn salvage_reports_truncated_missing_and_overlapping_blocks() {
         assert_eq!(losses.revisions, [revisions], "{case}");
         assert_eq!(losses.is_unlocated, is_unlocated, "{case}");
     }
+}
+
+/// A compaction leaves gaps between revisions. In an intact block, a gap after a lost record is no loss.
+#[test]
+fn salvage_reports_the_exact_revision_of_a_lost_large_record() {
+    let backend = memory(Content::new());
+    let (history, ..) = open(&backend, 0).unwrap();
+    history.append(rev(2), record(rev(2), 2 * CHUNK_BYTES));
+    history.append(rev(59), record(rev(59), 30));
+    history.commit(Bytes::from_static(b"59"));
+    history.sync().unwrap();
+    backend.tamper(&Key::Chunk(rev(2), 0).encode(), None);
+
+    let (intact, losses) = salvaged(backend.dump());
+    assert!(intact.into_keys().eq([rev(59)]));
+    assert_eq!(losses.records, 1);
+    assert_eq!(losses.revisions, [2..=2]);
 }

@@ -1,7 +1,7 @@
 //! Tests of the value files: freeing, damage, and states from before value files.
 
 use super::super::current::Current;
-use super::super::generation::sled_batch;
+use super::super::generation::{SMALL_BATCH_BYTES, sled_batch};
 use super::*;
 
 const MIB: u64 = 1 << 20;
@@ -201,8 +201,14 @@ fn discarded_store_is_empty_until_a_replacement_is_activated() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
     backend.apply(&puts(0..3, 1, 2000)).unwrap();
+    backend.reserve_for_deletion(SMALL_BATCH_BYTES as u64 + MIB);
+    backend.shared.reserve.adjust(0);
+    let reserve_bytes = || fs::metadata(dir.path().join("reserve")).unwrap().len();
+    assert_eq!(reserve_bytes(), MIB);
+
     backend.discard().unwrap();
-    assert_eq!(names(dir.path()), ["CURRENT"]);
+    assert_eq!(names(dir.path()), ["CURRENT", "reserve"]);
+    assert_eq!(reserve_bytes(), 0, "a full disk needs this space for `CURRENT` and for the replacement");
 
     let batch = puts(5..7, 2, 2000);
     let replacement = backend.create_replacement().unwrap();
