@@ -296,6 +296,53 @@ async fn promoted_node_that_never_starts_is_removed() {
     stop_all(nodes).await;
 }
 
+/// The two best clients have just been reinstalled, so the server still counts them as up. The node at the address of n3 belongs to another
+/// cluster now, and the node at the address of n4 to none.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn drain_skips_clients_whose_addresses_have_strangers() {
+    let dir = tempfile::tempdir().unwrap();
+    // The other cluster is bootstrapped first, because an empty node might join this cluster instead.
+    let (foreign, foreign_node) = start_foreign(dir.path()).await;
+    foreign_node.shutdown().await.unwrap();
+    let mut configs = configs(dir.path(), 3, 3);
+    configs[3].peer_port = foreign.peer_port;
+    configs[3].leader_priority = 3;
+    configs[4].leader_priority = 2;
+    // A node that finds two clusters in its JOIN joins neither.
+    let mut unbound = config(dir.path(), "unbound", &[at(&configs[1]), at(&foreign)]);
+    unbound.peer_port = configs[4].peer_port;
+
+    let mut nodes = start_all(&configs[..5]).await;
+    let successor = Node::supervise(configs[5].clone()).await.unwrap();
+    for node in &nodes[..3] {
+        until_voters(node, &["n0", "n1", "n2"]).await;
+        until_access(node, Access::ReadWrite).await;
+    }
+    let mut asks_n0 = configs[0].clone();
+    asks_n0.join.truncate(1);
+    let admin = Admin::new(&asks_n0).unwrap();
+    until("n0 knows all clients", async || admin.nodes().await.is_ok_and(|listed| listed.len() == 6)).await;
+
+    stop_all(nodes.split_off(3)).await;
+    let foreign_node = start(&foreign).await.unwrap();
+    let drained = nodes.remove(0);
+    let drain = async {
+        until_refused("OtherCluster", async || drained.replace_alive("n0", &at(&foreign)).await).await;
+        until_refused("NoCluster", async || drained.replace_alive("n0", &at(&unbound)).await).await;
+        until_accepted(async || drained.drain().await).await;
+    };
+    tokio::select! {
+        started = start(&unbound) => panic!("{started:?}"),
+        () = drain => {}
+    }
+    until_removed(drained).await;
+    until_voters(&nodes[0], &["n1", "n2", "n5"]).await;
+
+    nodes.extend([successor, foreign_node]);
+    stop_all(nodes).await;
+}
+
 /// `quorate embed` restarts a promoted node automatically, so one request is enough. It still exits on SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promoted_process_restarts_as_server() {
