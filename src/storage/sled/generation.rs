@@ -192,7 +192,7 @@ impl Generation {
         let db = path.join("db");
         let log = if db.exists() { retry_read(|| check_log(&db, SEGMENT_BYTES))? } else { Default::default() };
         let unusable = summary::unusable(&path, &log, SEGMENT_BYTES)?;
-        let copy = RetainedCopy::make_if_suspect(&path, &log, !unusable.is_empty() || summary::may_be_missing(&path, &log))?;
+        let copy = RetainedCopy::make_if_suspect(&path, &log, !unusable.is_empty() || summary::is_missing(&path, &log))?;
         let removed = unusable.iter().try_for_each(|file| fs::remove_file(file).map_err(|err| Error::io("remove", file, err)));
         match removed.and_then(|()| Generation::open(dir, number, fsync)) {
             Ok(generation) => Ok((generation, copy)),

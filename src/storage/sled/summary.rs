@@ -56,12 +56,9 @@ pub(super) fn unusable(path: &Path, log: &LogFindings, segment_bytes: usize) -> 
     Ok(unusable)
 }
 
-/// Whether the log may lack its own summary: it needs one and has none, or it has several, of which one may describe another log.
-pub(super) fn may_be_missing(path: &Path, log: &LogFindings) -> bool {
-    match small_files(path).filter_map(|file| position_of(&file)).count() {
-        0 => log.has_gap,
-        count => count > 1,
-    }
+/// Whether the log needs a summary, and has none.
+pub(super) fn is_missing(path: &Path, log: &LogFindings) -> bool {
+    log.has_gap && small_files(path).all(|file| position_of(&file).is_none())
 }
 
 /// The end of the log at the time of a summary. `None` if the file is no summary.
