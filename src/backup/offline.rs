@@ -104,7 +104,7 @@ impl OfflineState {
         }
         // A member purges only entries that its state has stored, so here the log is not at fault.
         if let Some(purged) = ends.purged.filter(|purged| purged.index >= next) {
-            let what = format!("it has lost data: it lacks the entries {next} to {}, which were purged from the log", purged.index);
+            let what = format!("the state lacks the entries {next} to {}, which were purged from the log", purged.index);
             return Err(Error::Corrupt { path: self.path.clone(), offset: None, what });
         }
         if is_behind || ends.first > next {

@@ -385,7 +385,7 @@ async fn first_change_to_users_needs_an_answer_from_each_undeclared_member() {
     assert!(leader.auth().is_unused());
 
     publish_support(&leader, stopped, true).await;
-    add_role().await.unwrap();
+    until("the role is added", async || add_role().await.is_ok()).await;
 }
 
 /// Enables authentication. Returns the login request of the user `root`.

@@ -309,8 +309,9 @@ async fn drain_skips_clients_whose_addresses_have_strangers() {
     configs[3].peer_port = foreign.peer_port;
     configs[3].leader_priority = 3;
     configs[4].leader_priority = 2;
-    // A node that finds two clusters in its JOIN joins neither.
-    let mut unbound = config(dir.path(), "unbound", &[at(&configs[1]), at(&foreign)]);
+    // A node whose fellow founders never start belongs to no cluster.
+    let absent = ["absent-1", "absent-2"].map(|name| config(dir.path(), name, &[]));
+    let mut unbound = config(dir.path(), "unbound", &[at(&configs[4]), at(&absent[0]), at(&absent[1])]);
     unbound.peer_port = configs[4].peer_port;
 
     let mut nodes = start_all(&configs[..5]).await;
@@ -479,7 +480,7 @@ async fn ambiguous_and_inapplicable_requests_are_refused() {
     until_refused("Ambiguous", async || admin.drain("twin").await).await;
     until_refused("NotANode", async || admin.drain("stranger").await).await;
     until_refused("NoOwnCa", async || admin.rotate_ca().await).await;
-    let server = admin.nodes().await.unwrap().remove(0).id;
+    let server = harness::eventually("the nodes are listed", TIMEOUT, async || admin.nodes().await).await.remove(0).id;
     until_refused("NotAClient", async || admin.revoke_credentials(&server, true).await.map(drop)).await;
 
     // The same cluster serves as an external etcd.

@@ -374,7 +374,6 @@ fn put_many(store: &Store, times: usize) {
     }
 }
 
-/// Even the superseded records of a single key are marked a few at a time; after a crash the store finds the unmarked records again.
 /// A Txn may delete a key and put it again. A compaction at that revision removes the tombstone too.
 #[test]
 fn usage_omits_the_records_that_a_compaction_has_yet_to_remove() {
@@ -393,6 +392,7 @@ fn usage_omits_the_records_that_a_compaction_has_yet_to_remove() {
     assert_eq!((total.keys, total.history_revisions, usage.compactable_bytes), (1, 0, 0));
 }
 
+/// Even the superseded records of a single key are marked a few at a time; after a crash the store finds the unmarked records again.
 #[test]
 fn one_key_with_many_revisions_is_compacted_in_steps() {
     let mem = Arc::new(Mem::new());
