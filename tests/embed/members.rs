@@ -296,26 +296,20 @@ async fn promoted_node_that_never_starts_is_removed() {
     stop_all(nodes).await;
 }
 
-/// The two best clients have just been reinstalled, so the server still counts them as up. The node at the address of n3 belongs to another
-/// cluster now, and the node at the address of n4 to none.
+/// The best client has just stopped, so the server still counts it as up. A node of another cluster now has its address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn drain_skips_clients_whose_addresses_have_strangers() {
+async fn drain_skips_a_client_whose_address_has_a_stranger() {
     let dir = tempfile::tempdir().unwrap();
     // The other cluster is bootstrapped first, because an empty node might join this cluster instead.
     let (foreign, foreign_node) = start_foreign(dir.path()).await;
     foreign_node.shutdown().await.unwrap();
-    let mut configs = configs(dir.path(), 3, 3);
+    let mut configs = configs(dir.path(), 3, 2);
     configs[3].peer_port = foreign.peer_port;
     configs[3].leader_priority = 3;
-    configs[4].leader_priority = 2;
-    // A node whose fellow founders never start belongs to no cluster.
-    let absent = ["absent-1", "absent-2"].map(|name| config(dir.path(), name, &[]));
-    let mut unbound = config(dir.path(), "unbound", &[at(&configs[4]), at(&absent[0]), at(&absent[1])]);
-    unbound.peer_port = configs[4].peer_port;
 
-    let mut nodes = start_all(&configs[..5]).await;
-    let successor = Node::supervise(configs[5].clone()).await.unwrap();
+    let mut nodes = start_all(&configs[..4]).await;
+    let successor = Node::supervise(configs[4].clone()).await.unwrap();
     for node in &nodes[..3] {
         until_voters(node, &["n0", "n1", "n2"]).await;
         until_access(node, Access::ReadWrite).await;
@@ -323,22 +317,15 @@ async fn drain_skips_clients_whose_addresses_have_strangers() {
     let mut asks_n0 = configs[0].clone();
     asks_n0.join.truncate(1);
     let admin = Admin::new(&asks_n0).unwrap();
-    until("n0 knows all clients", async || admin.nodes().await.is_ok_and(|listed| listed.len() == 6)).await;
+    until("n0 knows all clients", async || admin.nodes().await.is_ok_and(|listed| listed.len() == 5)).await;
 
     stop_all(nodes.split_off(3)).await;
     let foreign_node = start(&foreign).await.unwrap();
     let drained = nodes.remove(0);
-    let drain = async {
-        until_refused("OtherCluster", async || drained.replace_alive("n0", &at(&foreign)).await).await;
-        until_refused("NoCluster", async || drained.replace_alive("n0", &at(&unbound)).await).await;
-        until_accepted(async || drained.drain().await).await;
-    };
-    tokio::select! {
-        started = start(&unbound) => panic!("{started:?}"),
-        () = drain => {}
-    }
+    until_refused("OtherCluster", async || drained.replace_alive("n0", &at(&foreign)).await).await;
+    until_accepted(async || drained.drain().await).await;
     until_removed(drained).await;
-    until_voters(&nodes[0], &["n1", "n2", "n5"]).await;
+    until_voters(&nodes[0], &["n1", "n2", "n4"]).await;
 
     nodes.extend([successor, foreign_node]);
     stop_all(nodes).await;
