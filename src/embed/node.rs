@@ -354,9 +354,9 @@ impl Node {
                 // Return the node's error. If the node was shut down instead, the outcome of the drain is unknown (`in_flight`).
                 stopped => stopped.and(Err(Error::Stopped.in_flight())),
             },
-            // The outcome is unknown after the timeout, and also if the sleep fails because the node stops.
-            slept = self.client().sleep(self.drain_timeout) => {
-                slept.map_err(Error::in_flight).and(Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout))))
+            // The sleep fails just before the node stops. The branch above then tells whether its server was removed.
+            Ok(()) = self.client().sleep(self.drain_timeout) => {
+                Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout)))
             }
         }
     }

@@ -323,6 +323,7 @@ async fn drain_skips_a_client_whose_address_has_a_stranger() {
     let foreign_node = start(&foreign).await.unwrap();
     let drained = nodes.remove(0);
     until_refused("OtherCluster", async || drained.replace_alive("n0", &at(&foreign)).await).await;
+    // The drain stops this unsupervised node, so the call cannot be repeated to learn its outcome.
     until_accepted(async || drained.drain().await).await;
     until_removed(drained).await;
     until_voters(&nodes[0], &["n1", "n2", "n4"]).await;
