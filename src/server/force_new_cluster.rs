@@ -31,6 +31,15 @@ use crate::runtime::environment;
 use crate::storage::dir::{DataDir, Forcing, Identity};
 use crate::storage::wal::Wal;
 
+/// The id of the old cluster, if an interrupted start has already stored a new id.
+///
+/// # Errors
+/// `Io`.
+pub(super) fn half_left_cluster(dir: &DataDir) -> Result<Option<u64>> {
+    let Some(Forcing::Begun { old_cluster }) = dir.forcing()? else { return Ok(None) };
+    Ok(dir.identity().is_some_and(|identity| identity.cluster_id != old_cluster).then_some(old_cluster))
+}
+
 /// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`. `membership` is the latest
 /// membership in the directory.
 ///
@@ -44,25 +53,22 @@ pub(super) async fn apply(
     connector: &ChannelConnector,
 ) -> Result<()> {
     let identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
-    let is_alone = membership.nodes().all(|(id, _)| *id == identity.member_id);
-    match dir.forcing()? {
-        Some(Forcing::Done) if is_requested => {
-            tracing::warn!(
-                "force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag. To apply it again, \
-                 start once without it"
-            );
-            return Ok(());
-        }
-        // The member has already left, has always been alone, or is starting for the first time.
-        _ if is_alone => {}
-        Some(Forcing::Begun { old_cluster }) if old_cluster != identity.cluster_id => {
+    if is_requested && dir.forcing()? == Some(Forcing::Done) {
+        tracing::warn!(
+            "force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag. To apply it again, start \
+             once without it"
+        );
+        return Ok(());
+    }
+
+    // A member without others has already left, has always been alone, or is starting for the first time.
+    if membership.nodes().any(|(id, _)| *id != identity.member_id) {
+        if let Some(old_cluster) = half_left_cluster(dir)? {
             leave(dir, wal, membership, identity.member_id, old_cluster).await?;
-        }
-        _ if is_requested => {
+        } else if is_requested {
             refuse_if_majority_is_up(&identity, membership, connector).await?;
             leave(dir, wal, membership, identity.member_id, identity.cluster_id).await?;
         }
-        _ => {}
     }
 
     // The flag counts as applied even if the member was alone, so that a later start does not drop the members that have joined by then.

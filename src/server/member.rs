@@ -138,8 +138,9 @@ impl OpenMember {
         ignore_full_disk(dir.claim_log())?;
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
+        let is_forced = config.force_new_cluster || super::force_new_cluster::half_left_cluster(&dir)?.is_some();
         // Refuse the directory of another member or another cluster. A member that cannot have a write yet has nothing to protect.
-        if matches!(origin, Origin::Configured) && !config.force_new_cluster && !is_blank(&identity, &wal, &machine) {
+        if matches!(origin, Origin::Configured) && !is_forced && !is_blank(&identity, &wal, &machine) {
             super::misplaced::check(config, &identity, &membership, &connector).await?;
         }
         if matches!(origin, Origin::Configured) && identity.name != config.name {

@@ -118,6 +118,8 @@ async fn interrupted_forcing_is_completed_once_the_id_has_changed() {
     assert_eq!(write_and_save(&servers[1], &stores[1], 1).await.timeline, before.timeline);
     stop_all(servers).await;
 
+    // A running member of the old cluster must not make a directory with the new id look misplaced.
+    let old_member = Server::start(config(2)).await.unwrap();
     for (at, has_flag) in [(0, true), (1, false)] {
         let mut config = config(at);
         config.force_new_cluster = has_flag;
@@ -128,6 +130,7 @@ async fn interrupted_forcing_is_completed_once_the_id_has_changed() {
         assert_ne!(after.cluster_id, before.cluster_id);
         assert_eq!(latest(&stores[at]), Ok(after), "the new timeline continues the old cluster's");
     }
+    old_member.shutdown().await.unwrap();
 }
 
 #[tokio::test]
