@@ -9,6 +9,8 @@ use std::task::{Context, Poll};
 use bytes::{Buf, Bytes};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +19,16 @@ use super::limits::HeldBytes;
 
 /// The size of the pieces in which a large response body is sent. The body counts against the memory limits until the last piece is sent.
 pub(super) const PIECE: usize = 64 << 10;
+
+pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// A response with a whole body of the content type `kind`.
+pub(super) fn respond(code: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Response<Bytes> {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
 
 /// The body of a request, from either version of HTTP.
 pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;

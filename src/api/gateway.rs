@@ -54,9 +54,8 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::body::{Chunk, EndOfInput, PIECE, RequestBody, ResponseBody};
+use super::body::{Chunk, EndOfInput, JSON, PIECE, RequestBody, ResponseBody, respond};
 use super::grpc::{MESSAGE_OVERHEAD, PREFIX, send_all};
-use super::http::{JSON, respond};
 use super::limits::{ConnectionUsage, Payload};
 use super::{PipeServer, status};
 use crate::budget::memory::{Charge, Queued, guarded};

@@ -28,11 +28,11 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HeaderName, ORIGIN, UPGRADE};
+use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, HeaderName, ORIGIN, UPGRADE};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use tokio::sync::Semaphore;
 
-use super::body::{RequestBody, ResponseBody};
+use super::body::{JSON, RequestBody, ResponseBody, respond};
 use super::gateway::{self, Gateway};
 use super::limits::ConnectionUsage;
 use super::upgrade;
@@ -57,7 +57,6 @@ pub(crate) use status::StatusPage;
 const SCRAPES_PER_TURN: usize = 8;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const NOSNIFF: (HeaderName, HeaderValue) = (HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
 
 /// The headers and methods that web pages from an allowed origin may use.
@@ -481,13 +480,6 @@ fn unescape(text: &str) -> Option<String> {
         });
     }
     Some(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-pub(super) fn respond(code: StatusCode, kind: HeaderValue, body: impl Into<Bytes>) -> Response<Bytes> {
-    let mut response = Response::new(body.into());
-    *response.status_mut() = code;
-    response.headers_mut().insert(CONTENT_TYPE, kind);
-    response
 }
 
 fn only_get() -> Response<Bytes> {

@@ -468,8 +468,7 @@ mod tests {
 
     #[tokio::test]
     async fn id_that_a_client_has_chosen_is_skipped() {
-        let cluster = crate::testing::TestCluster::start(1).await.unwrap();
-        let member = cluster.running().remove(0);
+        let (_cluster, member) = crate::member::tests::start_sole_member(0).await;
         let grant = async |id| member.lease_grant(LeaseGrantRequest { ttl: 600, id }).await.unwrap().id;
 
         let first = grant(0).await;

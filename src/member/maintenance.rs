@@ -374,17 +374,13 @@ pub(super) fn txn_cost(txn: &TxnRequest) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::tests::{put, start_cluster};
+    use crate::member::tests::{put, start_cluster, start_sole_member};
     use crate::state::auth::Caller;
-    use crate::testing::{TestCluster, TestOptions};
 
     /// The store is nearly empty, but the same request would only raise the alarm again.
     #[tokio::test]
     async fn alarm_of_a_large_request_stands_until_space_is_freed() {
-        let mut options = TestOptions { members: 1, ..TestOptions::default() };
-        options.config.quota_backend_bytes = 100_000;
-        let cluster = TestCluster::start_with(options).await.unwrap();
-        let member = cluster.running().remove(0);
+        let (_cluster, member) = start_sole_member(100_000).await;
 
         let refused = member.put(Caller::host(), PutRequest::new("key", vec![0_u8; 200_000])).await;
         assert!(matches!(refused, Err(Error::Apply(ApplyError::NoSpace))), "{refused:?}");

@@ -41,6 +41,15 @@ pub(super) async fn put(member: &Member) -> Result<()> {
     member.put(Caller::host(), PutRequest { key: "key".into(), ..PutRequest::default() }).await.map(drop)
 }
 
+/// Starts a cluster of one member. A quota of 0 stands for the default.
+pub(super) async fn start_sole_member(quota_bytes: i64) -> (TestCluster, Arc<Member>) {
+    let mut options = TestOptions { members: 1, ..TestOptions::default() };
+    options.config.quota_backend_bytes = quota_bytes;
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    let member = cluster.running().remove(0);
+    (cluster, member)
+}
+
 /// Blocks a member's thread, as a pause of its process would, until the result is dropped.
 fn pause(member: &Member) -> mpsc::Sender<()> {
     let (resume, resumed) = mpsc::channel();

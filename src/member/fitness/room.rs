@@ -22,7 +22,8 @@
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Fitness, completes_quorum};
-use crate::member::maintenance::txn_cost;
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::proto::stream::{Condition, Problem};
@@ -32,9 +33,17 @@ use crate::raft::voters::is_quorum;
 pub(in crate::member) fn needs_space(command: &Command) -> bool {
     match &command.op {
         Some(Op::Put(_) | Op::LeaseGrant(_)) => true,
-        Some(Op::Txn(txn)) => txn_cost(txn) > 0,
+        Some(Op::Txn(txn)) => has_put(txn),
         _ => false,
     }
+}
+
+fn has_put(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(nested)) => has_put(nested),
+        _ => false,
+    })
 }
 
 fn is_full(condition: &Condition) -> bool {
