@@ -23,6 +23,21 @@ fn run(args: &[&str]) -> (i32, String, String) {
     result
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn lost_output_fails_a_command_unless_the_reader_has_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let print_version = |stdout: Stdio| quorate(dir.path(), &["--version"]).stdout(stdout).output().unwrap();
+
+    let full = print_version(std::fs::File::options().write(true).open("/dev/full").unwrap().into());
+    assert_eq!(full.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&full.stderr).contains("failed to write to standard output"), "{full:?}");
+
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    assert_eq!(print_version(writer.into()).status.code(), Some(0));
+}
+
 /// Starts a server on ports that the system picks, waits until it is ready, and returns its log lines so far.
 fn start(mut command: Command) -> (Process, BufReader<std::process::ChildStderr>, Vec<String>) {
     command.args(["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);

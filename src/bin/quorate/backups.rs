@@ -7,7 +7,6 @@ mod inspection;
 mod rehearsal;
 
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
@@ -20,7 +19,7 @@ use quorate::embed::admin::Admin;
 use quorate::standalone::admin::ClusterAdmin;
 use quorate::{Config, Error};
 
-use super::output::{as_columns, printable};
+use super::output::{as_columns, print_result, printable};
 use super::progress::with_progress;
 
 /// The exit code of `import --check` if the move would be refused.
@@ -237,10 +236,7 @@ fn restore_node(command: &RestoreCommand) -> Result<(String, Restored), Error> {
 
 fn finish(outcome: CommandOutcome) -> ExitCode {
     match outcome {
-        Ok((text, is_success)) => {
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-        }
+        Ok((text, is_success)) => print_result(&text, if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
         Err(error) => super::failure(&error),
     }
 }

@@ -26,7 +26,6 @@ mod status;
 mod systemd;
 mod test_server;
 
-use std::io::Write;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
@@ -66,10 +65,7 @@ fn main() -> ExitCode {
     }
 
     match invocation {
-        Ok(Invocation::Action(Action::Print(text))) => {
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            ExitCode::SUCCESS
-        }
+        Ok(Invocation::Action(Action::Print(text))) => output::print_result(&text, ExitCode::SUCCESS),
         Ok(Invocation::Action(Action::Run(run))) => serve(*run),
         Ok(Invocation::Action(Action::PrintLog(print))) => print_log(&print),
         Ok(Invocation::Action(Action::Backup(command))) => backups::backup(command),
@@ -105,10 +101,7 @@ fn report(outcome: Result<(), Error>) -> ExitCode {
 /// command's own message.
 fn run_command(command: impl Future<Output = Result<Result<String, String>, Error>>) -> ExitCode {
     match block_on(command) {
-        Ok(Ok(text)) => {
-            let _ = writeln!(std::io::stdout(), "{text}");
-            ExitCode::SUCCESS
-        }
+        Ok(Ok(text)) => output::print_result(&format!("{text}\n"), ExitCode::SUCCESS),
         Ok(Err(message)) => {
             output::complain(message);
             ExitCode::FAILURE

@@ -1,11 +1,24 @@
 //! Text output that several commands share.
 
 use std::fmt::Display;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
+use std::process::ExitCode;
 
 /// Prints a message on standard error. It does not use `eprintln`, which panics if the pipe was closed.
 pub fn complain(message: impl Display) {
     let _ = writeln!(std::io::stderr(), "quorate: {message}");
+}
+
+/// Prints a command's result. Returns `code`, or a failure if the text is lost. A reader that closes its pipe has read enough.
+pub fn print_result(text: &str, code: ExitCode) -> ExitCode {
+    let mut out = std::io::stdout();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            complain(format_args!("failed to write to standard output: {error}"));
+            ExitCode::FAILURE
+        }
+        _ => code,
+    }
 }
 
 /// Replaces the control characters in a text from another node, so that they do not reach the terminal.

@@ -1,13 +1,12 @@
 //! `quorate status`. The exit code is 0 without a problem, 1 with one, and 2 if nothing has answered.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use quorate::Error;
 use quorate::cli::StatusCommand;
 use quorate::ctl::{Cluster, ClusterStatus};
 
-use super::output::{as_columns, complain, table};
+use super::output::{as_columns, complain, print_result, table};
 
 const EXIT_NO_ANSWER: u8 = 2;
 
@@ -27,8 +26,7 @@ pub fn run(command: &StatusCommand) -> ExitCode {
             (if command.json { format!("{json}\n") } else { String::new() }, ExitCode::from(EXIT_NO_ANSWER))
         }
     };
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    code
+    print_result(&text, code)
 }
 
 fn as_text(status: &ClusterStatus) -> String {
