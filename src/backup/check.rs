@@ -65,7 +65,8 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     check.refusals.extend(etcd.member_refusal());
     check.warnings.clone_from(&etcd.notes);
 
-    // `converted_log` chooses the location of the new log. Only its error matters here: the log may be unable to stay where etcd has it.
+    // `converted_log` chooses the location of the new log. The check only needs to know whether that call fails, as it does if
+    // `member/wal` is a mount point.
     check.unless_refused(converted_log(&options.data_dir, options.etcd_wal_dir.as_deref()))?;
     // The trial below applies the whole WAL, including the entries that are not known to be committed.
     if etcd.uncommitted() > 0 && check.members.len() > 1 {

@@ -1,7 +1,13 @@
 //! Waits until a key is deleted or changed. Locks, candidacies and registrations use this to notice that they have lost their key, or that
 //! a key in their way is gone.
 //!
-//! A failed watch does not end the wait. The key is read and watched again, so the wait polls for as long as watches fail.
+//!
+//! The wait is a loop: read the key, then watch it from the revision of that read.
+//! - If the watch ends without a change, the loop starts again after a delay.
+//! - If the watch stays open but is cut off from the store, `poll_while` reads the key every 2 s. When it sees a change, the loop starts
+//!   again, and its read confirms the change.
+//!
+//! The loop also remembers the key's newest revision. If a later read returns an older one, the store may have been restored from a backup.
 
 use std::time::Duration;
 
@@ -48,7 +54,7 @@ impl Session {
                     let has_changed = tokio::select! {
                         biased;
                         has_changed = self.unless_lost(watch) => has_changed?,
-                        // A change that polling has found is confirmed by the next read of this loop.
+                        // Polling has seen a change. Yield `false` anyway, so that the next read of this loop confirms it.
                         () = self.poll_while(key, &condition) => false,
                     };
                     if has_changed {

@@ -1,7 +1,12 @@
-//! Builds the [`LeaderView`] from Raft's metrics and the followers' reports. The view holds the facts from which a leader decides whether
-//! another member should lead. A *report*, or *condition*, is the content of a member's pings: its own problems, the healthy voters that it
-//! reaches (`reaches`), and the leaders that fail to serve it. A leader *fails to serve* a member if that member's requests fail, or
-//! entries do not arrive there. `failing_leader` names the present leader in that case, and `failed_leaders` recent other ones.
+//! Builds the [`LeaderView`]: the facts from which a leader decides whether another member should lead. They come from Raft's metrics and
+//! from the followers' reports.
+//!
+//! A leader *fails to serve* a member if that member's requests fail, or if entries do not arrive there.
+//!
+//! Each member sends a *report* (the type `Condition`) in its pings. Besides the member's own problems, it has these fields:
+//! - `reaches`: the healthy voters that the member can reach.
+//! - `failing_leader`: the current leader, if it is failing to serve the member; otherwise 0.
+//! - `failed_leaders`: other members that recently failed to serve it while they led.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,9 +1,14 @@
 //! Opening a log: reads and checks every segment, rebuilds the state, then repairs the end.
 //!
-//! A *segment* is one file of the log. It holds *frames*, each of which is one durable write of several *records*. A *torn write* is a last
-//! frame that a crash left incomplete. A *mark* after the last frame states that this frame is durable. A segment's first record is a
-//! *checkpoint* of the log's state up to there. A *spare* is an unused file that is kept for reuse, and each use of a file has a new random
-//! *salt*, which invalidates its old content.
+//! | term | meaning |
+//! |---|---|
+//! | segment | one file of the log |
+//! | frame | one durable write to a segment; it holds several *records* |
+//! | checkpoint | a segment's first record: the log's state up to there |
+//! | mark | follows the last frame, and states that this frame is durable |
+//! | torn write | a last frame that a crash left incomplete |
+//! | spare | an unused file that is kept for reuse |
+//! | salt | a random value that is new for each use of a file, and invalidates the file's old content |
 //!
 //! [`load`] is read-only, and is also used by offline tools. [`Repair::apply`] then removes a torn write, rewrites the last frame and its
 //! mark, syncs, and turns files without frames into spares. Nothing is modified until everything is verified. A caller can run further
@@ -221,8 +226,9 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             to_error(error)
         })?;
 
-        // A torn write can only follow the log's last frame: in the same segment, or at the start of the next one. So a segment with frames
-        // overrides the finding of any earlier segment. A segment without frames does so only if it is torn itself.
+        // Only the log's last write can be torn. It lies after the last frame, in the same segment or at the start of the next one.
+        // - If this segment has frames, no earlier segment ends in a torn write, so only this segment's tail counts.
+        // - If it has no frames, keep the torn write that was found earlier, unless this segment has one itself.
         let torn = (scan.tail == SegmentTail::Torn).then(|| (disk.path(&name), scan.end));
         if scan.frames > 0 || torn.is_some() {
             repair.torn = torn;
