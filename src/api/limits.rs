@@ -4,9 +4,11 @@
 //! from the member's [slots](crate::budget::connection_slots). Client ports share the member's [memory](crate::budget::memory) *pool*.
 //! Every other kind of port has a pool of its own, so that no client can delay Raft or a health check.
 //!
-//! A pool has *standing* memory, which clients hold for as long as they like; when it runs short, new work is refused. A pool also has
-//! *buffers*, memory that is freed as work completes, and for which work waits in a queue. A large request, called an *upload*, needs a
-//! buffer. A *gateway call* is a request to the JSON gateway, which calls this server over an in-process connection, the call's *pipe*.
+//! A pool has two kinds of memory:
+//! - *Standing* memory, which clients may hold indefinitely. When it runs short, new work is refused.
+//! - *Buffers*, which are freed as work completes. Work queues for them. An *upload* (a large request) needs a buffer.
+//!
+//! A *gateway call* is a request to the JSON gateway, which calls this server over an in-process connection, the call's *pipe*.
 //!
 //! Each count is held by a guard, which releases it on drop:
 //!

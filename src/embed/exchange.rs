@@ -1,8 +1,10 @@
 //! The exchange between two nodes: each tells the other its address, its report and its view of the cluster.
 //!
-//! A *report* is a node's description of itself, and a *view* lists the cluster's servers. The *record* holds the facts that each node
-//! stores outside the Raft log, such as the CA and the removed nodes. A node without a cluster is *unbound*. A report also has the
-//! node's *verdicts* on other clusters, and the *claims* of clusters that would replace its own; see the [rule](crate::recovery::rule).
+//! - *Report*: a node's description of itself. It includes the node's *verdicts* on other clusters, and the *claims* of clusters that would
+//!   replace its own; see the [rule](crate::recovery::rule).
+//! - *View*: a list of the cluster's servers.
+//! - *Record*: the facts that each node stores outside the Raft log, such as the CA and the removed nodes.
+//! - *Unbound* node: one without a cluster.
 //!
 //! | message | contains | its receiver |
 //! |---|---|---|

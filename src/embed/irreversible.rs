@@ -4,13 +4,18 @@
 //! confirmation from a quorum, from the listed nodes, or from an operator. Without it a node only waits or refuses, and says why. A new
 //! step gets a row here.
 //!
-//! To *set data aside* is to move it out of use without deleting it. *The list* is `JOIN`, or the initial members of a standalone cluster.
-//! *The store* is the backup store, in which a running cluster renews a heartbeat. A successor's *predecessor* is the cluster that it
-//! replaces, and a *side* is one of several diverged histories. *The decision* is the outcome of the nodes' bootstrap: the cluster's id and
-//! its first servers. A *promotion* makes a client node a server. A *run* of a node is one start of its process. A *reserved id* is a
-//! random member id that a standalone process without data keeps in memory, so a restart loses it.
-//! The *records of a name* are the DNS records of a name in the list. A node is *a copy* if it runs from a copied directory, whereas a
-//! node's *old copy* is data that it has set aside.
+//! - *Set data aside*: move it out of use without deleting it.
+//! - *The list*: `JOIN`, or a standalone cluster's initial members.
+//! - *Records of a name*: the DNS records of a listed name.
+//! - *The store*: the backup store, where a running cluster renews a heartbeat.
+//! - *Predecessor*: the cluster that a successor replaces.
+//! - *Side*: one of several diverged histories.
+//! - *The decision*: the cluster's id and first servers, as agreed in the nodes' bootstrap.
+//! - *Promotion*: making a client node a server.
+//! - *Run*: one start of a node's process.
+//! - *Reserved id*: a random member id that a standalone process without data keeps in memory, so a restart loses it.
+//! - *A copy*: a node that runs from a copied directory.
+//! - *Old copy*: data that a node has set aside.
 //!
 //! | step | evidence | module |
 //! |---|---|---|

@@ -1,9 +1,9 @@
 //! Serves the requests at a node's peer port: [exchanges](super::exchange), the bootstrap, and operators' commands.
 //!
-//! An exchange begins with a *poll*: a `Present` request in which a node names itself and its cluster. If the nodes share a token, each
-//! message has a *seal*, an HMAC that proves knowledge of the token. The *record* is the cluster record: the CAs, the removed nodes, and
-//! other facts that each node stores outside the Raft log. A message may also have an *extension* with optional fields, among them the
-//! sender's *report* on its own state.
+//! - *Poll*: the `Present` request that begins an exchange. The sender names itself and its cluster.
+//! - *Seal*: an HMAC that proves knowledge of the token. If the nodes share a token, every message has a seal.
+//! - *Record*: the CAs, removed nodes and other cluster facts that each node stores outside the Raft log.
+//! - *Extension*: a message's optional fields, including the sender's *report* on its own state.
 //!
 //! # Invariants
 //! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id that

@@ -3,9 +3,11 @@
 //! Only a member with `initial-cluster-state=auto` looks for a cluster, or starts over. It has an [`Arbiter`], which compares its cluster
 //! with other clusters, and decides whether its data may still be used. Any other member has no arbiter, and runs its server once.
 //!
-//! The *listed* members are those in `initial-cluster`, and a *survey* asks each of them for its state. A member whose data may no longer
-//! be used is *retired*: its directory is marked as removed. Once the member has joined again, the old data is *set aside* in a
-//! subdirectory. A *self-restore* happens with `--restore=auto`, when all members are empty and the backup store has data.
+//! - *Listed* members: those in `initial-cluster`.
+//! - *Survey*: asking each listed member for its state.
+//! - *Retired* member: one whose data may no longer be used. Its directory is marked as removed. Once the member has rejoined, the old data
+//!   is *set aside* in a subdirectory.
+//! - *Self-restore*: happens with `--restore=auto`, when all members are empty and the backup store has data.
 //!
 //! The [`Port`] answers the other members, with or without a server. The loop tells it which [`Phase`] to report.
 

@@ -3,10 +3,12 @@
 //! The [driver](crate::client::remote::watch) sends the engine's requests, runs its history checks, and passes on the responses. When the
 //! stream breaks, the driver [starts another](Engine::restart), and all watches continue there.
 //!
-//! Each watch has a *cursor*, which is its position and the history that it has seen, and an *inbox* of the messages that its caller has
-//! not read. Two steps detect a store that was restored while a watch was disconnected. First, a *history check* reads the last writes that
-//! the watch has seen. Then the watch asks the server to *replay* some revisions before its position. An event in the replay that the watch
-//! has not seen ends the watch.
+//! Each watch has a *cursor* (its position and the history that it has seen) and an *inbox* of messages that its caller has not read.
+//!
+//! Two steps detect a store that was restored while a watch was disconnected:
+//! 1. A *history check* reads the last writes that the watch has seen.
+//! 2. The watch asks the server to *replay* some revisions before the watch's position. A replayed event that the watch has not seen ends
+//!    the watch.
 //!
 //! The states of a watch:
 //!

@@ -1,9 +1,11 @@
 //! The operator's side of a [recovery](crate::embed::recovery): the plan, and the transport through which the [driver] reaches the nodes.
 //!
-//! A *side* is one history of the data: there are several if clusters have diverged. A *source* is data from which a node could rebuild the
-//! cluster, such as its server's log or a backup. The *builder* is the node that is chosen to build a new cluster from its source. A
-//! *survey* asks the nodes for their state and their sources, and a `Census` holds the answers. A node that belongs to no cluster is
-//! *unbound*.
+//! - *Side*: one history of the data. There are several if clusters have diverged.
+//! - *Source*: data from which a node could rebuild the cluster, such as its server's log or a backup.
+//! - *Builder*: the node chosen to build a new cluster from its source.
+//! - *Survey*: asking the nodes for their state and sources. A `Census` holds the answers.
+//! - *Unbound* node: one without a cluster.
+//!
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -8,9 +8,10 @@
 //! A node that has no cluster is *unbound*, and *greets* the entries of `JOIN`: it sends them `Hello`, to learn which nodes are there. The
 //! driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 //!
-//! *Records* are the DNS records of the names in `JOIN`. A name with records for several machines is a *pool*. If `JOIN` has a pool, or
-//! fewer entries than the cluster is to have servers, the list is *open*: its entries are the records that the nodes see. Otherwise it is
-//! *fixed*, and applies as configured.
+//! *Records* are the DNS records of the names in `JOIN`. A *pool* is a name with records for several machines. The list is:
+//! - *open* if `JOIN` has a pool, or fewer entries than the desired number of servers. The list's entries are then the records that the
+//!   nodes see.
+//! - *fixed* otherwise, and applies as configured.
 //!
 //! With `KV_RESTORE=auto` the nodes restore their backup store instead of starting empty; the driver decides when and where, and another
 //! task does the work.

@@ -1,8 +1,11 @@
 //! Applies the [rules for copies](identity) to the messages of other nodes.
 //!
-//! A *run* is one start of a node, and has a random *session* id. If a node's directory is copied, two runs have its id at the same time.
-//! They are *twins*, and the one that keeps the id is the *holder*. A node that names the holder in a response *accuses* the requester of
-//! being a *copy*: the twin that runs on the copied directory.
+//! - *Run*: one start of a node, with a random *session* id.
+//! - *Twins*: two simultaneous runs with one node id, because the node's directory was copied.
+//! - *Holder*: the twin that keeps the node id.
+//! - *Copy*: the twin that runs on the copied directory.
+//! - A response that names the holder *accuses* the requester of being a copy.
+//!
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! The parts of a node in one role: its directory, the bootstrap driver, the peer port, and a server.
 //!
-//! The node's *record* holds the facts about its cluster that are stored outside the Raft log, such as the CA. A server also has an
-//! *arbiter*, which decides what it does when it meets another cluster. A task that finds that the node cannot keep its role sets a
-//! *departure*, which ends the role. A *founder* is one of the servers that the cluster was bootstrapped with.
+//! - *Record*: the cluster facts that a node stores outside the Raft log, such as the CA.
+//! - *Arbiter*: decides what a server does on meeting another cluster.
+//! - *Departure*: ends the node's role. A task sets one when the node cannot keep that role.
+//! - *Founder*: one of the servers that the cluster was bootstrapped with.
 //!
 //! # Invariants
 //! - The parts are closed in order: first the backups and the server, then the port, then the driver. The directory is unlocked last. The

@@ -1,11 +1,14 @@
 //! The reconciler: from the desired and the observed state to the next step, or to the reason that there is none. Pure logic, with the
 //! time as an argument.
 //!
-//! A *server* is a node that runs a member, and a *client* is any other node; to *promote* a client is to make it a server. A server is
-//! *silent* if it has not been heard from recently. It is *fit* if it answers and has no problem, such as a full disk. It is not *eligible*
-//! if it is configured not to be a server, or was drained. To *move* a server is to promote a client in its place while the server is still
-//! up. `replace_after` is the setting `KV_REPLACE_AFTER`; if it is unset, nothing that waits for it happens. Each plan has an *assessment*,
-//! which describes the remaining work for the health report.
+//! - *Server*: a node that runs a member. Any other node is a *client*.
+//! - *Silent* server: one not heard from recently.
+//! - *Fit* server: one that answers and has no problem, such as a full disk.
+//! - *Eligible* server: one neither drained nor configured not to be a server.
+//! - *Promote* a client: make it a server.
+//! - *Move* a server: promote a client in its place while the server is still up.
+//! - `replace_after`: the setting `KV_REPLACE_AFTER`. If it is unset, steps that wait for it never happen.
+//! - *Assessment*: a plan's description of the remaining work, for the health report.
 //!
 //! The first row that applies decides:
 //!

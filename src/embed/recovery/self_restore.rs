@@ -2,9 +2,10 @@
 //!
 //! *The store* is the backup store here, and a node is *listed* if it is in `JOIN`.
 //!
-//! To *stage* a cluster is to restore it into a subdirectory. The node that does so is the *builder*, and becomes the *founder*: the
-//! cluster's first server. A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that
-//! reports a *doubt*, a reason to wait, holds up the bootstrap on all nodes.
+//! - *Stage* a cluster: restore it into a subdirectory.
+//! - *Builder*: the node that stages the cluster. It becomes the *founder*, the cluster's first server.
+//! - *Offer* a staged cluster: pass it to the bootstrap's driver, which proposes it.
+//! - *Doubt*: a reason to wait. One node's reported doubt holds up the bootstrap on all nodes.
 //!
 //! ```text
 //! each listed node   surveys the store, and reports its finding to the others

@@ -1,9 +1,12 @@
 //! `quorate cluster recover`: the plan of a [recovery](crate::recovery), and the transport through which the [driver] reaches the members.
 //!
-//! The command asks each member for its *inventory* of *sources*: the copies of data from which it could rebuild the cluster. The plan
-//! groups them into *sides*, one for each version of the data. The *order* to keep a side goes to its *holder*, the member with its newest
-//! data. If the side has a quorum, the order is `Keep`. Otherwise it is `Recover`, and the holder *rebuilds*: it creates a new cluster from
-//! that data, which the side's `head` describes.
+//! The command asks each member for its *inventory* of *sources*: copies of data from which the member could rebuild the cluster. The plan
+//! groups the sources into *sides*, one per version of the data.
+//!
+//! The *order* to keep a side goes to the *holder*, the member with that side's newest data:
+//! - `Keep`, if the side has a quorum.
+//! - `Recover` otherwise. The holder *rebuilds*: it creates a new cluster from the data that the side's `head` describes.
+//!
 
 use std::time::Duration;
 
