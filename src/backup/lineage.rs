@@ -1,13 +1,13 @@
 //! Uses the [ancestry](super::ancestry) of backups to find the latest backup of a store, the backups that a restore replaces or ignores,
 //! and the backups of other clusters that rival a running one. This module does no I/O.
 //!
-//! A backup *supersedes* another if it contains all of that backup's writes, or if an operator has chosen it instead. The *end* of a
-//! [timeline](crate::raft::timeline) is its last backup, and an end is *open* if no other timeline has replaced it. A backup's *point* is
-//! its position in its timeline, and *reaches* itself and all earlier points of that timeline.
-//!
-//! A restored cluster either *claims* the earlier cluster, that is, declares itself its replacement, or is a mere *copy* of it. A cluster
-//! and the clusters that it claims are its *family*. Two backups are *related* if they descend from the same bootstrap. A *deployment* is
-//! the set of machines that run a cluster, identified by their peer URLs.
+//! - A backup *supersedes* another if it contains all the other's writes, or an operator has chosen it instead.
+//! - The *end* of a [timeline](crate::raft::timeline) is its last backup. An end is *open* if no other timeline has replaced it.
+//! - A backup's *point* is its position in its timeline. A point *reaches* itself and that timeline's earlier points.
+//! - A restored cluster either *claims* the earlier cluster (declares itself its replacement), or is a mere *copy*.
+//! - A *family* is a cluster and those that it claims.
+//! - Two backups are *related* if they descend from the same bootstrap.
+//! - A *deployment* is the set of machines that run a cluster, identified by their peer URLs.
 //!
 //! Below, A, B and C are clusters, and `r10` is a backup at revision 10. The first two lines show a store. Each further line is a separate
 //! case, which adds one backup to that store:

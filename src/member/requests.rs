@@ -14,9 +14,10 @@
 //! holds, waits, and starts over. `cover_spare` asks for memory that only makes the read faster, and a denial just selects the slower way.
 //! Calls from the host program have no account, and no limit.
 //!
-//! A *pin* keeps a compaction from removing the revision that a read uses. A *hit* is a key that a Range has found; its value is either
-//! held in memory, or read again when the response is encoded. A *long read* runs on the blocking pool in steps (`long_reads`). Its
-//! `Allowance` limits the work of one step, and each step after the first waits for a *turn*, of which all long reads share a few.
+//! - A *pin* keeps a compaction from removing the revision that a read uses.
+//! - A *hit* is a key that a Range has found. Its value is held in memory, or reread when the response is encoded.
+//! - A *long read* runs on the blocking pool in steps (`long_reads`). Its `Allowance` limits one step's work.
+//! - All long reads share a few *turns*. Each step after the first waits for one.
 //!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.

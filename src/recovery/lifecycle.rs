@@ -1,10 +1,10 @@
 //! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
 //!
-//! Data is *set aside* when its server joins another cluster: the files are moved to a subdirectory, and kept. A recovery first builds its
-//! new cluster in a separate directory. That *staged* cluster is *installed* when it takes the place of the current server. The cluster
-//! that a restored or staged cluster replaces is its *predecessor*, and the new cluster is the *successor*. When a server *meets* a server
-//! of another cluster, [the rule](crate::recovery::rule) compares their logs, and yields a *verdict*: what the server does about that
-//! cluster.
+//! - Data is *set aside* when its server joins another cluster: the files are kept in a subdirectory.
+//! - A *staged* cluster is one that a recovery builds in a separate directory. It is *installed* when it replaces the current server.
+//! - A restored or staged cluster is the *successor* of the cluster that it replaces, its *predecessor*.
+//! - When servers of two clusters *meet*, [the rule](crate::recovery::rule) compares their logs. Its *verdict* says what a server does
+//!   about the other cluster.
 //!
 //! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
 //! the order of the checks, and this design keeps that order in one place:

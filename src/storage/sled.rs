@@ -24,12 +24,15 @@
 //! Therefore a rewrite of the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
-//! The mutex `changing` serializes writers. It is held for a whole batch, including the sync that follows it, or for one step of a rewrite.
-//! The lock order is `changing`, then the `RwLock` around `state`, then `shared.current`. The `RwLock` is held for reading during a get,
-//! one chunk of a scan (never while a visitor runs), a flush, an fsync, and the copy of one chunk. It is held for writing while a batch is
-//! passed to sled or the generation changes. Readers therefore never see a partial batch, even if it fails halfway, and wait a few
-//! milliseconds at most. Reopening and removing old files happen outside the `RwLock`. Background work may pause to yield the CPU while it
-//! holds `changing` and the read lock. Reads continue meanwhile, because only the holder of `changing` ever waits for the write lock.
+//! The lock order is `changing`, then the `RwLock` around `state`, then `shared.current`.
+//! - The mutex `changing` serializes writers. It is held for a whole batch, including its sync, or for one step of a rewrite.
+//! - The `RwLock` is held for reading during a get, one chunk of a scan (never while a visitor runs), a flush, an fsync, and the copy of
+//!   one chunk.
+//! - The `RwLock` is held for writing while a batch is passed to sled or the generation changes. Readers therefore never see a partial
+//!   batch, even one that fails halfway, and wait a few milliseconds at most.
+//!
+//! Reopening and removing old files happen outside the `RwLock`. Background work may yield the CPU while it holds `changing` and the read
+//! lock. Reads continue meanwhile, because only the holder of `changing` ever waits for the write lock.
 //!
 //! A reader holds the read lock from finding a pointer until it has read the value. So once a batch has removed a pointer, no reader still
 //! uses that pointer, and the value's space can be freed.

@@ -1,7 +1,8 @@
 //! Builds a [`Catalog`] by listing a store. Only the needed parts of the logs are listed.
 //!
-//! The shipped log consists of *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap. The
-//! *heartbeat* is an object that names the last shipped entry. Each *timeline*, an unbroken sequence of revisions, has a log of its own.
+//! - Each *timeline*, an unbroken sequence of revisions, has its own shipped log, made of *segments*.
+//! - A *chain* is a backup (its *base*) and the segments that follow it without a gap.
+//! - The *heartbeat* object names the last shipped entry.
 //!
 //! A store may hold hundreds of thousands of segments. Their names sort by their first entries, so a listing can begin anywhere. The
 //! diagram shows one log, and the part of it that each method adds to the catalog:

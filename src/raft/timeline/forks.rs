@@ -1,10 +1,11 @@
 //! The model of ancestry. A *timeline* is a cluster's unbroken sequence of revisions, and its *forks* record the timelines that it
 //! continues or replaces, one fork for each.
 //!
-//! A fork says how much of an earlier timeline the later one contains, and whether the later one *claims* it, that is, is meant to replace
-//! it and to take over its servers. An *ancestor* is a timeline whose state the later one began with, and the *parent* is the most recent
-//! ancestor. A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing. A cluster and the clusters that it
-//! claims are its *family*. Servers and backups of different families have no effect on each other.
+//! A fork says how much of an earlier timeline the later one contains, and whether the later one claims it.
+//! - A timeline *claims* another if it is meant to replace it and take over its servers.
+//! - An *ancestor* is a timeline whose state the later one began with. The *parent* is the most recent ancestor.
+//! - A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing.
+//! - A *family* is a cluster and those that it claims. Servers and backups of different families never affect each other.
 //!
 //! # Example
 //! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its

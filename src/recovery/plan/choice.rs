@@ -3,9 +3,11 @@
 //! - the forks that record the decision;
 //! - the timelines that must have stopped writing to the backup store.
 //!
-//! A *participant* is a node or a member that has answered the survey. A *candidate* is one copy of data that the survey has found. A
-//! candidate *covers* another if it may take the other's place without an operator's choice. A side's *head* is the candidate that has all
-//! writes of the side.
+//! Terms:
+//! - A *participant* is a node or member that has answered the survey.
+//! - A *candidate* is one copy of data found by the survey.
+//! - A candidate *covers* another if it may replace the other without an operator's choice.
+//! - A side's *head* is the candidate with all the side's writes.
 //!
 //! A [*fork*](crate::raft::timeline::forks) is a timeline's record of an earlier timeline that it continues or replaces. The fork is a
 //! *claim* if the later timeline takes the place of the earlier one. A cluster's *family* is the cluster and those that it claims.

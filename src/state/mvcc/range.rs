@@ -1,10 +1,13 @@
 //! Range: reads the keys of a range as of one revision, in steps.
 //!
-//! A Range has three phases. The *walk* iterates over the index and collects the revision of each key's record. At the newest revision, a
-//! walk with a limit stops as soon as it has enough keys, because the index can count the remaining keys without visiting them. At an older
-//! revision the walk must visit the remaining keys to count them, unless an [earlier page](super::page_counts) of the same listing has done
-//! so. The *choose* phase filters, sorts and applies the limit, and reads records only for fields that the index lacks. The *fetch* phase
-//! reads the values of the chosen keys. In this example, `a@3` is the key `a` with its record at revision 3:
+//! A Range has three phases:
+//! 1. The *walk* iterates over the index and collects the revision of each key's record. At the newest revision, it stops once it has
+//!    enough keys for the limit, because the index can count the rest without visiting them. At an older revision, it must visit the rest
+//!    to count them, unless an [earlier page](super::page_counts) of the same listing has done so.
+//! 2. The *choose* phase filters, sorts and applies the limit. It reads records only for fields that the index lacks.
+//! 3. The *fetch* phase reads the values of the chosen keys.
+//!
+//! Below, `a@3` is the key `a` with its record at revision 3:
 //!
 //! ```text
 //! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, from the index

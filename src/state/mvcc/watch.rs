@@ -37,12 +37,16 @@
 //! the new history continues the old one.
 //!
 //! # The cost of catching up
-//! Catch-up proceeds in steps. One step serves the stream's watches that are behind. The step visits each *record*, one change of one key
-//! in the history, once. It matches the record's key against the watches as publishing does, and reads a large value in full only if a
-//! watch matches. It stops after 512 records or 256 KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes
-//! longer: one large value (5 ms per MiB), one revision with many records, and one extra read for each requested previous pair, up to one
-//! response for each watch. A member's sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime
-//! only delivers the results. Sessions take turns, so that requests are served in between: see `member/catch_up_queue.rs`.
+//! Catch-up proceeds in steps. One step serves the stream's watches that are behind. It visits each *record* (one change of one key in the
+//! history) once, and matches the key against the watches as publishing does. It reads a large value in full only if a watch matches.
+//!
+//! A step stops after 512 records or 256 KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer:
+//! - one large value (5 ms per MiB);
+//! - one revision with many records;
+//! - one extra read for each requested previous pair, up to one response per watch.
+//!
+//! A member's sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results.
+//! Sessions take turns, so that requests are served in between: see `member/catch_up_queue.rs`.
 //!
 //! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) the records of its keys in
 //! the index. A thousand streams that resume together therefore cost about as much as their events, not a thousand scans.

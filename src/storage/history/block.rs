@@ -1,9 +1,11 @@
 //! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest.
 //!
-//! A *record* is one version of a key, or a *tombstone*, which marks the key's deletion. It is identified by its revision, a pair of
-//! numbers `main` and `sub`. A *block* holds consecutive records. A record that is too large for a block is split into *chunks*. A record
-//! that a compaction has removed is *dead*, and is marked in its block's bitmap. *Meta values* are small named values, such as leases. The
-//! *manifest* holds counts and a digest of all other values.
+//! - A *record* is one version of a key, or a *tombstone*, which marks the key's deletion. Its revision, the pair `main` and `sub`,
+//!   identifies it.
+//! - A *block* holds consecutive records. A record too large for a block is split into *chunks*.
+//! - A *dead* record was removed by a compaction, and is marked in its block's bitmap.
+//! - *Meta values* are small named values, such as leases.
+//! - The *manifest* holds counts and a digest of all other values.
 //!
 //! # The checksum
 //! Every value ends in four bytes: the CRC-32C of *its own key* and of all bytes before the checksum. This detects both a changed byte and

@@ -1,8 +1,9 @@
 //! Loads a stored history at startup: verifies every value, and checks that no value is missing.
 //!
-//! Records are stored in *blocks*, and a record that is too large for a block in separate *chunks*. A block's bitmap marks its *dead*
-//! records, which a compaction has removed. *Meta values* are named values beside the records, such as the leases. The *manifest* holds the
-//! expected counts, and a digest of all other values. Loading recomputes both, and compares them at the end.
+//! - *Blocks* store records. A record too large for a block is stored in separate *chunks*.
+//! - *Dead* records, which a compaction has removed, are marked in their block's bitmap.
+//! - *Meta values* are named values beside the records, such as leases.
+//! - The *manifest* holds the expected counts, and a digest of all other values. Loading recomputes both, and compares them at the end.
 //!
 //! Values are streamed. Only the block descriptions, the meta values and the blocks that fit in the cache stay in memory. The dead-record
 //! bitmaps are kept only until the blocks have been read. The load order is: manifest, bitmaps, meta values, then blocks together with the

@@ -1,8 +1,10 @@
 //! The read path: single records, scans, and a [`Reader`] for many records that are likely to be neighbours.
 //!
-//! New records are in the in-memory *tail*. Older ones are in *blocks* on the backend, and the *block map* indexes and caches those. A
-//! *large* record does not fit in a block, and is stored in separate *chunks*. A record is *dead* once a compaction has removed it. A new
-//! block enters the map before it reaches the backend; until it is synced, it can also be found in the *unsynced batches* in memory.
+//! - The in-memory *tail* holds new records.
+//! - *Blocks* on the backend hold older records. The *block map* indexes and caches blocks.
+//! - A *large* record does not fit in a block, and is stored in separate *chunks*.
+//! - A record is *dead* once a compaction has removed it.
+//! - The in-memory *unsynced batches* hold each new block until it is synced. A block enters the map before it reaches the backend.
 //!
 //! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched
 //! as a *run* of consecutive blocks.

@@ -1,10 +1,12 @@
 //! The write path from the *tail*, the newest changes in memory, to the backend. It builds, publishes and applies batches, reapplies
 //! batches that the backend has lost, and rewrites blocks that are mostly dead.
 //!
-//! A record is *dead* once a compaction has removed it, and a block is *sparse* if less than half of it is live. To *publish* a batch is to
-//! make it visible to readers in memory, which happens before it is applied to the backend. Each batch includes the *manifest*, which holds
-//! the batch's sequence number, the totals, and a digest of all stored values. A *commit* marks the end of an applied log entry, and its
-//! argument, `applied`, identifies that entry. The tail groups whole entries into *change sets*.
+//! - A record is *dead* once a compaction has removed it.
+//! - A block is *sparse* if less than half of it is live.
+//! - *Publishing* a batch makes it visible to readers in memory, before it is applied to the backend.
+//! - Each batch's *manifest* holds its sequence number, the totals, and a digest of all stored values.
+//! - A *commit* marks the end of an applied log entry, identified by the argument `applied`.
+//! - The tail groups whole entries into *change sets*.
 //!
 //! The *map* is the in-memory index of all blocks, by first revision. It holds a *description* ([`BlockMeta`]) of each block. Descriptions
 //! are unrelated to `metas`, which are small named values such as leases. A record that is too large for a block is stored in *chunks*.

@@ -1,9 +1,13 @@
 //! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the *waste* that
 //! deleted values leave in a value file, by moving its live values to the newest file.
 //!
-//! The *reserve* is a file of preallocated space, which is released when the disk is full. The *ledger* tracks the live values of each
-//! value file. A *generation* is one sled database, and a *rewrite* copies the live generation into a new one. `live()` returns the live
-//! generation, or an error if that has failed or is being reopened. Functions that change the store require the lock `changing`.
+//! - The *reserve* is a file of preallocated space, released when the disk is full.
+//! - The *ledger* tracks each value file's live values.
+//! - A *generation* is one sled database. `live()` returns the live generation, or an error if that generation has failed or is being
+//!   reopened.
+//! - A *rewrite* copies the live generation into a new one.
+//!
+//! Functions that change the store require the lock `changing`.
 
 use super::current::write_current;
 use super::generation::{SMALL_BATCH_BYTES, sled_batch};

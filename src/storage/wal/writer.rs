@@ -3,11 +3,13 @@
 //! Only this thread writes to the current segment. It holds the state lock only to take the queue (a swap) and to publish durable requests,
 //! never during a file operation.
 //!
-//! A *frame* is one durable write, with a *record* for each of its requests. A *barrier* is a request without a record, which only waits
-//! for earlier requests. The first frame of each segment file begins with a *checkpoint* of the log's state. When the writer is idle, it
-//! appends a *mark*, which confirms the last frame as durable. The *committed id*, the id of Raft's last committed entry, is not a request:
-//! it rides along in a frame or a mark. Its *version* is a counter that grows each time the id is saved, and is 0 if there is no id. The
-//! *space thread* prepares the next segment.
+//! - A *frame* is one durable write, with a *record* for each of its requests.
+//! - A *barrier* is a request without a record, which only waits for earlier requests.
+//! - A *checkpoint* of the log's state begins each segment file's first frame.
+//! - A *mark*, appended when the writer is idle, confirms the last frame as durable.
+//! - The *committed id* identifies Raft's last committed entry. It is not a request: a frame or mark carries it.
+//! - The committed id's *version* grows with each save, and is 0 without an id.
+//! - The *space thread* prepares the next segment.
 //!
 //! # Alternatives
 //! Handing each write to this thread costs a wake-up, but no alternative was clearly faster.
