@@ -48,7 +48,7 @@ use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
-use super::{INLINE_OPS, KeyRange, STEP_BYTES, STEP_KEYS, Store, Writer, own_reads, read_txn};
+use super::{INLINE_OPS, KeyRange, STEP_BYTES, STEP_KEYS, Store, Writer, own_reads};
 
 /// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
@@ -675,7 +675,10 @@ fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, bud
 fn measure(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<()> {
     for op in ops {
         match op {
-            Request::RequestRange(range) if !range.count_only => read_txn::scan(range, writer.at()).measure_in(writer, budget)?,
+            Request::RequestRange(range) if !range.count_only => {
+                let at = if range.revision <= 0 { writer.at() } else { range.revision };
+                RangeScan::new(range, at, 0).measure_in(writer, budget)?;
+            }
             Request::RequestDeleteRange(delete) if delete.prev_kv => measure_now(writer, &delete.key, &delete.range_end, budget)?,
             Request::RequestPut(put) if put.prev_kv => measure_now(writer, &put.key, &Bytes::new(), budget)?,
             _ => {}
