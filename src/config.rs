@@ -459,10 +459,10 @@ impl Config {
         self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into())
     }
 
-    /// The maximum size of the value cache in bytes. Unless [`value_cache_bytes`](Config::value_cache_bytes) is set, it is the smallest of
-    /// three sizes: half of the quota, a quarter of the memory that the machine and cgroup allow, and a 16th of
-    /// [`memory_limit`](Config::memory_limit); but at least [`VALUE_CACHE_BYTES_MIN`]. Values that are written, or loaded at startup, take
-    /// at most 96 MiB of the cache; the cache grows further only for values that are read.
+    /// The maximum size of the value cache in bytes. [`value_cache_bytes`](Config::value_cache_bytes) sets it. The default is the smallest
+    /// of three sizes: half of the quota, a quarter of the memory that the machine and cgroup allow, and a 16th of
+    /// [`memory_limit`](Config::memory_limit). The default is never below [`VALUE_CACHE_BYTES_MIN`]. Values that are written, or loaded at
+    /// startup, take at most 96 MiB of the cache; the cache grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
     /// less memory than etcd, whose memory use grows with the size of its database file.

@@ -1,5 +1,7 @@
-//! Decides between the [timelines](crate::raft::timeline) of a cluster, for embedded nodes and for members with
-//! `initial-cluster-state=auto`. Each mode supplies its own transport, file layout and bootstrap.
+//! Decides which data a deployment keeps when it has two clusters, as when the old servers return after a restore. Each cluster has a
+//! [*timeline*](crate::raft::timeline), one unbroken sequence of revisions, and a restore begins a new one. This module serves embedded
+//! nodes and standalone members with `initial-cluster-state=auto`. Each of these two modes supplies its own transport, file layout and
+//! bootstrap.
 //!
 //! A *successor* is a new cluster that *claims* an earlier one: it is meant to replace that cluster, and to take over its servers. A
 //! successor is made by a recovery, by a *self-restore* (servers without data restore their cluster from the backup store by themselves),
@@ -7,9 +9,15 @@
 //! which claims nothing. The successor's timeline records where it [forked](crate::raft::timeline::forks), and which later writes an
 //! operator has agreed to lose.
 //!
-//! The old servers may return at any time, or may never have stopped. A server that joins the successor *sets its data aside*: it moves the
-//! files to a subdirectory, and deletes nothing. If the clusters have diverged instead, each version of the data is a *side*, and an
-//! operator keeps one with `recover`. That command begins with a *survey*, which asks every node or member what data it has.
+//! The old servers may return at any time, or may never have stopped. There are two ways to a decision:
+//!
+//! 1. **The servers decide.** When servers of two clusters meet, each applies a fixed *rule* and stores the result, its *verdict*. A server
+//!    that must join the successor *sets its data aside*: it moves the files to a subdirectory, and deletes nothing. If joining would lose
+//!    writes without an operator's consent, the clusters have *diverged* instead, and both keep their data.
+//! 2. **An operator decides**, with `recover`. That command begins with a *survey*, which asks every node or member what data it has. Its
+//!    *plan* lists each version of the data as a *side*, and one side is chosen. If that side has a quorum, it commits the choice to its
+//!    log. Otherwise one node *stages* a new cluster beside its existing data, *confirms* in the backup store that the replaced clusters
+//!    have stopped, and *installs* the new cluster in place of that data.
 //!
 //! ```text
 //! two clusters meet   each server applies the rule: it joins the other, or both have diverged. The verdict is stored

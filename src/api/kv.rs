@@ -268,7 +268,7 @@ fn chunks<T: Send + 'static>(
 }
 
 /// Returns the error for a request that sorts or filters, which RangeStream does not support, as in etcd. An ascending sort by key is
-/// accepted, because that is the natural order. So is a sort target without an order, although it does sort.
+/// accepted, because that is the natural order. A sort target without an order is accepted too, although it does sort.
 fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
     let by_key = request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32;
     if request.sort_order != SortOrder::None as i32 && !by_key {

@@ -82,9 +82,9 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster, and that copy has run at none of `own_urls`.
 ///
-/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster is no bystander if it has run on a
-/// machine that was still a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to
-/// choose between the copy and its original.
+/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster does not count as a bystander if it has
+/// run on a machine that was still a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator
+/// has to choose between the copy and its original.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
@@ -120,8 +120,8 @@ pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, R
         return Ok(chain);
     }
 
-    // The chain ends before its timeline does. That is no gap if the log continues from a later backup that cannot be read, for example for
-    // lack of its key. An unreadable backup has no `lineage`.
+    // The chain ends before its timeline does. That is not a gap if the log continues from a later backup that cannot be read, for example
+    // for lack of its key. An unreadable backup has no `lineage`.
     match catalog.backups.iter().rfind(|backup| backup.lineage.is_none() && backup.revision >= chain.end.revision) {
         Some(unreadable) => Err(Refusal::Unreadable(unreadable.clone().into())),
         None => Err(gap_after(catalog, chain)),

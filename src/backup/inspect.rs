@@ -127,8 +127,8 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     // If the log is damaged, replay only committed entries: its unreadable part may hold a later leader's replacements for the others.
     let extent = if is_log_intact { Replay::All } else { Replay::Committed };
     let replayed = state.replay(&log, &wal_dir, extent);
-    // A replay that fails as `Corrupt` is no new damage if the state or the log is known to be damaged or missing. For example, the log may
-    // begin too late to be replayed onto an empty state.
+    // A replay that fails as `Corrupt` does not show new damage if the state or the log is already known to be damaged or missing. For
+    // example, the log may begin too late to be replayed onto an empty state.
     let is_replayed = match replayed {
         Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
         replayed => found.unless_damaged(replayed)?.is_some(),

@@ -100,7 +100,7 @@ impl Listing {
                 Ok((_, content)) => {
                     Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
                 }
-                // For an encrypted backup, `Format` is the error if no key fits, which is no sign of damage.
+                // For an encrypted backup, `Format` is the error if no key fits, which does not indicate damage.
                 Err(Error::Format { what, .. }) if backup.is_encrypted() => Soundness::Unreadable(what),
                 Err(error) => soundness_after(error),
             };

@@ -14,7 +14,7 @@ use crate::telemetry::status::unix_ms;
 /// killed.
 const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The owner of a directory that is about to be written. It has no effect unless this process is root and the owner is not.
+/// The owner of a directory that is about to be written. It has an effect only if this process runs as root and the owner is another user.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner {
     /// The user and the group; `None` if there is nothing to change.

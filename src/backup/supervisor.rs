@@ -64,8 +64,8 @@ enum ListingMode<'a> {
     /// Without continuous backups, a standalone member lists the store when it becomes responsible for it, and after each backup.
     /// It also lists periodically while the store has a problem, or is a directory without backups.
     AfterBackups,
-    /// Without continuous backups, a node lists the store after each backup and at this interval. It does so in any role, because its host
-    /// may ask for the newest backup.
+    /// Without continuous backups, a node lists the store after each backup and at this interval. It lists the store in any role, because
+    /// its host may ask for the newest backup.
     Periodic(Duration),
 }
 
@@ -162,7 +162,8 @@ impl Supervisor {
                     let is_empty = self.list().await;
                     self.expect_schedule();
 
-                    // A node lists again at its interval. A standalone member does so only while the store is empty, or has a problem.
+                    // An embedded node lists the store again at its interval. A standalone member lists it again only while the store is
+                    // empty or has a problem.
                     let delay = match mode {
                         ListingMode::Periodic(interval) => Some(interval),
                         _ if is_empty && !BackupLocation::is_object_store(&self.maker.config.dir) => Some(EMPTY_INTERVAL),

@@ -408,8 +408,8 @@ impl Charge {
         is_small || (bytes <= HEADER_BYTES_MAX && self.memory.used(Part::Headers) <= BUFFER_BYTES_MAX.min(pool / 4))
     }
 
-    /// Detaches the charge from its connection; the pool still counts it. Use this for memory that the server's own work holds, which is no
-    /// reason to evict the connection.
+    /// Detaches the charge from its connection; the pool still counts it. Use this for memory that the server's own work holds. The
+    /// connection is not evicted because of such memory.
     pub fn unattributed(mut self) -> Charge {
         if let Some(held) = self.held.take() {
             held.fetch_sub(self.bytes(), Relaxed);

@@ -39,7 +39,7 @@ pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> 
 /// with `#x`, `!x` or `012`. `value` is the parsed value, `scalar` is that value as the text that the flag gets, and `text` is the whole
 /// file.
 pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str) -> Option<Note> {
-    // `of_empty` returns `None` for a key that is no protection.
+    // Return early unless the key is in `PROTECTIONS`: `of_empty` returns `None` for any other key.
     let empty = of_empty(key, key)?;
     // Find the value as it was typed, on the last line that has the key.
     let typed = text.lines().filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix(key)?.strip_prefix(':')).next_back();

@@ -86,7 +86,7 @@ fn of_flag(root: &Command, flag: &str, args: &[String]) -> Option<String> {
     Some(format!("{} is a flag of `quorate {command}`; a command comes before all flags", flag.escape_debug()))
 }
 
-/// The error for a first word that is no command.
+/// The error for a first word that is not a command.
 fn of_command(word: &str) -> Option<String> {
     match word {
         "gateway" => Some("etcd's command gateway is not supported: use grpc-proxy, or put a TCP load balancer in front".into()),

@@ -67,7 +67,7 @@ impl Election {
     }
 }
 
-/// Leadership of an election. Dropping it resigns in the background, on a best-effort basis; [`resign`](Self::resign) does so immediately.
+/// Leadership of an election. Dropping it resigns in the background, on a best-effort basis; [`resign`](Self::resign) resigns immediately.
 #[derive(Debug)]
 #[must_use = "dropping a leadership resigns"]
 pub struct Leadership {

@@ -1,7 +1,8 @@
 //! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
 //!
 //! Most calls run in the caller's future, because they only wait for a reply. A call runs in a [task](super::runtime) instead if it holds
-//! one of the member's locks or pins a revision, because the caller may stop polling at any time. So does a call that needs tokio's timers.
+//! one of the member's locks or pins a revision, because the caller may stop polling at any time. A call that needs tokio's timers also
+//! runs in a task.
 //!
 //! The [`HostCall`] around a call does not affect it, and only counts it for `quorate top`. [`InProcessWatch`] is this backend's watch.
 

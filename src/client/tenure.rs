@@ -247,7 +247,7 @@ impl KeeperTask {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
                     // After an earlier tenure, do not take the key back from another session, or the two would keep overwriting each other.
-                    // Lease 0 is no lease.
+                    // Lease 0 means that the key has no lease.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.wait_while(key, is_taken).await?;
                 }

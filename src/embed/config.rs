@@ -566,7 +566,8 @@ impl EmbedConfig {
 
     /// Whether this node gets its certificate from the cluster's own CA.
     pub(super) fn uses_own_ca(&self) -> bool {
-        // `Prepare` and `Required` ask for the CA. `Auto` does so unless plain text is allowed or all nodes are on loopback.
+        // `Prepare` and `Required` ask for the CA. `Auto` asks for it too, except in two cases: plain text is allowed, or all nodes are on
+        // loopback.
         let is_wanted = self.tls_mode != TlsMode::Auto || (!self.plaintext && !self.is_on_loopback());
         self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }

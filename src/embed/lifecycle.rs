@@ -599,8 +599,9 @@ impl Supervisor<'_> {
     /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
     /// records a departure.
     ///
-    /// That task does so only while `set_outdated(true)` is in effect. An answer after the wait thus does not count, because an operator
-    /// may have put the data back by then. An unsupervised node never sets the flag, so it departs only if its server was replaced.
+    /// That task records departures only while `set_outdated(true)` is in effect. An answer after the wait thus does not count, because an
+    /// operator may have put the data back by then. An unsupervised node never sets the flag, so it departs only if its server was
+    /// replaced.
     async fn wait_for_verdict(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);
@@ -663,7 +664,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
-            // A `StartFailure` means that the member's data is missing or outdated, which is no mistake in the configuration.
+            // A `StartFailure` means that the member's data is missing or outdated, which is not a mistake in the configuration.
             err => matches!(err, Error::Config(_) | Error::Locked { .. }) && StartFailure::of(err).is_none(),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));

@@ -157,8 +157,8 @@ impl Fitness {
         // `is_reached` says whether this member, were it the leader, could count on a voter for a quorum. This member has no link to
         // itself, so the last arm decides whether it can count on itself.
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            // A slow link is no good for leading. An interrupted link fails in at least one direction, so the voter might be unable to
-            // forward its clients' requests.
+            // A slow link counts against this member's fitness to lead. An interrupted link fails in at least one direction, so the voter
+            // might be unable to forward its clients' requests.
             Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) || link.is_interrupted() => false,
             Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_default().problem()),
             None => *id == self.ctx.id() && problem == Problem::None,

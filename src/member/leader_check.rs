@@ -69,7 +69,7 @@ impl LeaderCheck {
             let (vote, membership) = self.established().await?;
             // The newest entry that this leader has begun to apply, or has announced as committed. No reader can have seen a later one.
             let entry = self.ctx.machine.exposed()?;
-            // This leader confirms itself, and so does the follower that asked, if it is in the same term.
+            // This leader counts as one confirmation. The follower that asked counts as another, if it is in the same term.
             let witness = witness.filter(|witness| witness.term == vote.leader_id.term).map(|witness| witness.member);
             let confirmed = witness.into_iter().chain([self.ctx.id()]).collect();
 

@@ -1,8 +1,8 @@
 //! Routes the commands of this member's clients into the log, whichever member leads.
 //!
-//! The leader puts the commands into its own [`ProposalQueue`]; a sole voter does so synchronously, before the returned future is polled. A
-//! follower batches them while earlier batches are in flight, and forwards each batch as one message. The leader queues forwarded commands
-//! with its own, and responds once it has applied them.
+//! The leader puts the commands into its own [`ProposalQueue`]; a sole voter queues them synchronously, before the returned future is
+//! polled. A follower batches them while earlier batches are in flight, and forwards each batch as one message. The leader queues forwarded
+//! commands with its own, and responds once it has applied them.
 //!
 //! ```text
 //! put, put, txn at b:   b --Propose [put, put, txn]--> a (leads): log, quorum, apply   --index 17, outcomes-->  b applies 17, responds

@@ -359,7 +359,7 @@ impl StateRepair {
     }
 
     /// Gives the source time to reach an index, because an older snapshot is useless. The wait is limited, because a source may not report
-    /// its progress: an earlier release does so only on peer streams.
+    /// its progress: an earlier release reports it only on peer streams.
     async fn wait_for_commit(&self, source: &RepairSource, index: u64) {
         let deadline = Instant::now() + 2 * self.ctx.options.election_timeout;
         while Instant::now() < deadline && self.fitness.condition_of(source.client.id()).is_some_and(|now| now.committed < index) {

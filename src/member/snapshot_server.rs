@@ -94,8 +94,8 @@ impl SnapshotServer {
         let round_trip = std::mem::replace(last_request, Instant::now()).elapsed();
 
         // `snapshot.piece` is the latest chunk, and `snapshot.offset` is where it begins. A request for that offset means that the chunk
-        // was lost in transit, so it is sent again. Any other request needs the next chunk. So does the first request, whose offset 0
-        // matches too, but which finds `piece` empty.
+        // was lost in transit, so it is sent again. Any other request needs the next chunk. The first request also needs the next chunk:
+        // its offset 0 matches, but `piece` is still empty.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
                 return refused("the snapshot has no chunk at this offset");

@@ -55,7 +55,7 @@ impl Confirmation {
     /// Records a poll with the `reason` of its verdict, if it has one. Returns whether the leader should act.
     fn poll(&mut self, reason: Option<Reason>, is_disk_measured_full: bool) -> bool {
         let required = match reason {
-            // Act at once: a measured full disk is no false alarm, and no put succeeds until the handover.
+            // Act at once: a measured full disk is never a false alarm, and no put succeeds until the handover.
             Some(Reason::Unfit(Problem::DiskFull)) if is_disk_measured_full => 1,
             Some(Reason::FewerReached) => FEWER_REACHED_POLLS,
             // The pause itself may have caused these two verdicts: no contact with a quorum, or no entries accepted by one.

@@ -48,7 +48,8 @@ impl Member {
             };
             self.long_reads.run(measure).await?
         };
-        // The measurement ignores revision filters. If the Txn has one, `bytes` may be far too high, and is no reason to refuse it.
+        // The measurement ignores revision filters. If the Txn has one, `bytes` may be far too high, so do not refuse the Txn because of
+        // it.
         if !has_filter(request) {
             account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
         }

@@ -223,7 +223,7 @@ impl StateMachine {
     }
 
     /// The last entry of the most recently installed snapshot, as read at startup. If the log has not been purged up to that entry, startup
-    /// must do so.
+    /// must purge it.
     pub fn installed(&self) -> Option<LogId> {
         self.installed
     }

@@ -46,7 +46,7 @@ pub(crate) struct Participant {
     pub former_clusters: Vec<u64>,
     /// Whether its cluster is known to have had no write.
     pub has_never_served: bool,
-    /// Whether its server is up, and so is a majority of its cluster.
+    /// Whether its server and a majority of its cluster are both up.
     pub is_in_majority: bool,
     /// Breaks ties between equal sources: the participant with the highest value wins.
     pub suitability: u8,
@@ -398,7 +398,7 @@ impl Plan {
         };
 
         // Before a rebuild, the command polls the backup store, to make sure that the timelines in `resolution.watermarks` no longer
-        // advance. Each of them must still be in the new plan. One that is missing could not be read, which is no evidence that its cluster
+        // advance. Each of them must still be in the new plan. One that is missing could not be read, which does not show that its cluster
         // has stopped.
         let is_watched = now.action != Action::Rebuild
             || before.resolution.watermarks.iter().all(|watermark| watermark.is_among(&now.resolution.watermarks));

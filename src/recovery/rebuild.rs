@@ -6,7 +6,7 @@
 //! plan still holds. Only then does the embedded or standalone mode install the result in place of the current server.
 //!
 //! # Invariants
-//! - A failure leaves the node's existing data unchanged. So does a crash, because an order is never stored.
+//! - A failure leaves the node's existing data unchanged. A crash also leaves the data unchanged, because an order is never stored.
 //! - The backup store is needed only if it is the source, and even then the rebuild waits only while the store makes progress.
 
 use std::path::{Path, PathBuf};

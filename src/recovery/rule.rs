@@ -124,8 +124,8 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
 }
 
 fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
-    // A successor without a quorum and without writes may be the remains of a failed recovery. A cluster with a quorum does not join such a
-    // successor, and no cluster stops for it, unless an operator has chosen it.
+    // A successor without a quorum and without writes may be the remains of a failed recovery. Until an operator chooses such a successor,
+    // no cluster stops for it, and no cluster with a quorum joins it.
     let is_established = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
     match loss(successor, own) {
         Loss::Unaccepted if is_established => Verdict::Diverged { stops_writes: true },
@@ -252,8 +252,8 @@ pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
     // Check the fork's consent too, because `loss` sees only the readable part of a damaged suffix, which may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
-    // An operator who chooses `keeper` has seen the loss. A rollback beside a cluster that was still serving is no such choice, because the
-    // operator cannot have known of the later writes.
+    // An operator who chooses `keeper` has seen the loss. A rollback beside a cluster that was still serving does not count as such a
+    // choice, because the operator cannot have known of the later writes.
     let is_acknowledged = is_chosen_over(keeper, suffix) && !(suffix.has_recent_write && is_rollback_of(keeper, suffix));
     succeeds(keeper, suffix) && !is_acknowledged && is_left_behind
 }
@@ -310,9 +310,9 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     }
 
     let at_fork = |fork: &Fork| {
-        // `Consent::LostSuffix` is for the last writes before a disaster. A write lies beyond those if its server has kept serving. So does
-        // a write of a later term than the fork's, if the old cluster has a quorum, or if the successor was built from a server's log. Only
-        // a backup may predate any number of elections (`covers_later_terms`).
+        // `Consent::LostSuffix` is for the last writes before a disaster. A write lies beyond those if its server has kept serving. A write
+        // of a later term than the fork's also lies beyond them in two cases: the old cluster has a quorum, or the successor was built from
+        // a server's log. Only a backup may predate any number of elections (`covers_later_terms`).
         let is_of_later_term = fork.term != 0 && write.term > fork.term;
         let is_beyond_suffix = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {

@@ -165,7 +165,8 @@ impl Sources {
         timeout(CLUSTERS_TIMEOUT, is_shown).await.unwrap_or(false)
     }
 
-    /// Lists the sources. `server` is this node's server, unless it has none or its data must not be offered.
+    /// Lists the sources. `server` is this node's server. It is `None` if the node has no server, or if the server's data must not be
+    /// offered.
     pub async fn survey(&self, server: Option<&Arbiter>, request: &SurveyRequest) -> Inventory {
         let damaged = lock(&self.state).damaged.clone();
         let mut inventory = Inventory { damaged: damaged.keys().cloned().collect(), ..Inventory::default() };

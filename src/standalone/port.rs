@@ -2,6 +2,9 @@
 //! process's state, and may carry an *order*, such as to admit a new member. The [lifecycle](super::lifecycle) keeps the reported state up
 //! to date. The *listed* members are those in `initial-cluster`.
 //!
+//! A request may also describe the caller's cluster. [`Port::serve`] then lets the [`Arbiter`] compare that cluster with this member's, if
+//! both belong to one deployment. The arbiter decides whether this member must join the other cluster, or whether the two have diverged.
+//!
 //! An order that changes the cluster needs its `initial-cluster-token`. The token keeps out commands meant for another deployment. It does
 //! not stop an attacker, who could send Raft messages too; only peer certificates do. The commands of 0.1.4 send no token, and are not
 //! checked.
@@ -231,14 +234,16 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
-            // The arbiter compares the two clusters (`meet`), but only if they belong to one deployment. That rules out a *stranger*, a
-            // member of another cluster with another token. The caller lists this member, or it would not have called. In addition, this
-            // member must list the caller, or its cluster must *claim* the caller's, that is, declare that it replaces that cluster.
-            // `family` yields the claimed clusters, along with this member's own.
+            // The arbiter compares the two clusters (`meet`) only if they belong to one deployment. The caller lists this member, or it
+            // would not have called. Two more conditions must both hold:
             //
-            // A claim by the caller is not enough: the caller may be a clone in another deployment, with a wrong entry in its list. This
-            // member's claim is not enough either if it stems only from an automatic restore that the caller does not recognize
-            // (`is_foreign_self_restore`).
+            // 1. The caller is not a *stranger*: a member of another cluster with another token.
+            // 2. This member lists the caller (`is_listed`), or its cluster *claims* the caller's, that is, declares that it replaces that
+            //    cluster (`is_claimed`). A claim is ignored if it stems only from an automatic restore that the caller does not recognize
+            //    (`is_foreign_self_restore`).
+            //
+            // `family` yields cluster ids: that of this member's cluster, and those of the clusters that it claims. The caller's claims do
+            // not count, because the caller may be a clone in another deployment, with a wrong entry in its list.
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));

@@ -646,8 +646,8 @@ impl Wal {
         state.lack_of_space().is_some() || state.is_blocked
     }
 
-    /// The free disk space that the log needs for the smallest possible next segment. Returns `None` unless the need is urgent: the disk is
-    /// full, and the current segment may not hold another frame.
+    /// The free disk space that the log needs for the smallest possible next segment. Returns `Some` only if the need is urgent: the disk
+    /// is full, and the current segment may not hold another frame.
     pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
         let state = self.shared.lock();
         let is_urgent = state.lack_of_space().is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
@@ -742,8 +742,8 @@ impl Wal {
     /// If the value stops changing, the disk has stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
-        // The space thread may delay the next segment on purpose, to reuse one that is about to be purged. That is no sign of a stalled
-        // disk.
+        // The space thread may delay the next segment on purpose, to reuse one that is about to be purged. Such a delay does not mean that
+        // the disk has stalled.
         let awaits_next = state.awaits_next && !space::expects_spare(&state, self.shared.options.segment_bytes);
         (state.queued_bytes > 0 || awaits_next).then_some(state.published)
     }

@@ -11,8 +11,8 @@
 //! # Invariants
 //! - A [shortage](Error::is_shortage) never stops a running member, and is never reported as a full or damaged disk. Nor does a
 //!   file count as missing because of one: see [`if_usable`].
-//! - A call that a signal has interrupted (`EINTR`) is no shortage, and is repeated on the spot. The standard library does that for most
-//!   calls; with rustix, the caller must.
+//! - A call that a signal has interrupted (`EINTR`) does not indicate a shortage, and is repeated on the spot. The standard library does
+//!   that for most calls; with rustix, the caller must.
 
 use std::sync::Mutex;
 use std::time::Duration;

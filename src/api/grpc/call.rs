@@ -205,7 +205,7 @@ impl ServerCall {
         match by(self.deadline, self.next_charged(&mut buf, is_stream, copies)).await? {
             Some((message, charge)) => {
                 // Keep the charge, but no longer attribute it to the connection. From here on the server's own work holds this memory, so
-                // it is no reason to evict the connection.
+                // the connection must not be evicted because of it.
                 self.open.charges.extend(charge.map(Charge::unattributed));
                 Ok(message)
             }

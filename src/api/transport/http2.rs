@@ -410,7 +410,7 @@ impl Http2Connection {
         Poll::Pending
     }
 
-    /// Queues the first GOAWAY, and returns whether this call did so. Does nothing if it is already queued, or while h2 has read only
+    /// Queues the first GOAWAY, and returns whether this call queued it. Does nothing if it is already queued, or while h2 has read only
     /// part of a frame header; a later turn tries again.
     fn begin_drain(&mut self) -> bool {
         let begins = !self.is_draining && lock(&self.meter).begin_drain();

@@ -85,8 +85,8 @@ impl Catalog {
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
-            // `refusal` is set if the store has denied access to the heartbeat. The denial is an error unless the cluster has been
-            // replaced, because a cluster that was not replaced may still run, and only its heartbeat would show that.
+            // `refusal` is set if the store has denied access to the heartbeat. The denial is harmless only if the cluster has been
+            // replaced. Any other cluster may still run, and only its heartbeat would show that.
             if let (Some(error), None) = (refusal, replaced_at) {
                 return Err(error);
             }

@@ -12,7 +12,7 @@
 //! | a *replay*: the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
 //! If the store lacks a change that a watch has seen, it was restored, and the client's epoch ends. If the store has a change that the
-//! watch has *not* seen, only the watches of that check end. An unseen change is no proof of a restore, because etcd's proxy can drop
+//! watch has *not* seen, only the watches of that check end. An unseen change does not prove a restore, because etcd's proxy can drop
 //! events. That happens when the proxy merges a watch that is catching up with another watch.
 //!
 //! Watches that come from the same source, such as one stream, have seen the same history. Each has its own replay, but they share the

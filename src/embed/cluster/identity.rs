@@ -76,8 +76,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Whether a process gives up its id to a twin. Only a process that is still checking whether it is a copy does so, because it has not
-/// served yet. If both are checking, the twin with the lower session number keeps the id.
+/// Whether a process gives up its id to a twin. Only a process that is still checking whether it is a copy gives up its id, because it has
+/// not served yet. If both are checking, the twin with the lower session number keeps the id.
 pub(in crate::embed) fn yields_to(own: &Report, twin: &Report) -> bool {
     own.is_checking && (!twin.is_checking || twin.session < own.session)
 }
@@ -117,7 +117,8 @@ pub(in crate::embed) struct IdentityCheck {
 }
 
 impl IdentityCheck {
-    /// Whether this server has yet to find out whether it is a copy. It has to if it has moved, or if a twin answers at its own URL.
+    /// Whether this server has yet to find out whether it is a copy. The check is needed if this server has moved, or if a twin (another
+    /// process with the same node id) answers at this server's URL.
     pub fn is_checking(&self, view: &ClusterView, me: &NodeInfo) -> bool {
         !self.is_checked.load(Ordering::Relaxed) && (has_moved(view, me) || self.is_url_taken.load(Ordering::Relaxed))
     }

@@ -127,7 +127,7 @@ pub(in crate::embed) fn server_config(
         (Ok(None), _) if has_run || needs_data => {
             return wrong(format!("{}, and the cluster has other servers: put the data back, or start them", StartFailure::DataGone));
         }
-        // Unreadable data is no better than missing data for a sole founder that must not start empty.
+        // A sole founder that must not start empty fails on unreadable data, just as on missing data.
         (Err(err), _) if needs_data => return Err(err),
         // The server itself reports any other unreadable data.
         _ => {}

@@ -2,8 +2,8 @@
 //! outlives every change of role. This file also runs the probes that keep the published availability current.
 //!
 //! The client's *router* sends each call to this node's server or to the other servers. The client's *gate* fails calls at once while the
-//! probes show that they cannot succeed. A *supervised* node changes between client and server by itself; any other node does so only when
-//! its host restarts it. A node with a mirror serves etcd's API to its own machine, at the *local endpoint*.
+//! probes show that they cannot succeed. A *supervised* node changes between client and server by itself; any other node changes its role
+//! only when its host restarts it. A node with a mirror serves etcd's API to its own machine, at the *local endpoint*.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -155,7 +155,7 @@ fn is_surplus(node: &NodeContext) -> bool {
 }
 
 async fn hand_over_vote(node: &NodeContext) -> Result<()> {
-    // A surplus server needs no request: the leader sees that it is drained, and removes it. The leader does so one server at a time, so
+    // A surplus server needs no request: the leader sees that it is drained, and removes it. The leader removes one server at a time, so
     // concurrent drains cannot leave too few.
     if is_surplus(node) {
         return Ok(());

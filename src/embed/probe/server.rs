@@ -67,7 +67,7 @@ impl ServerProbe {
     }
 
     /// # Errors
-    /// `Config` if the endpoint is no URL.
+    /// `Config` if the endpoint is not a URL.
     pub fn destination(&self) -> crate::Result<Destination> {
         Ok(Destination { url: self.endpoint.parse()?, address: self.address })
     }

@@ -218,7 +218,7 @@ impl StoreProber {
                     if let Some(slowdown) = slowdown {
                         slowdown.align(&mut measurements);
                     }
-                    // Without a slowdown every tick is due, and so is the first measurement.
+                    // Without a slowdown every tick is due. The first measurement is always due.
                     let is_due =
                         slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(SPARSE_MEASURE_INTERVAL));
                     if is_due {

@@ -295,7 +295,7 @@ impl<'a> Planner<'a> {
     }
 
     /// The client that has appeared on a server's machine since that server fell silent: the machine was reinstalled, or rolled back to a
-    /// time when it was no server.
+    /// time when it was not a server.
     fn replacement_on_machine(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
         let silence = self.silence(server);
         if silence < SUCCESSION_DELAY {

@@ -119,8 +119,8 @@ impl ObservedServer {
         self.stage == Stage::Voter && self.lag.is_none()
     }
 
-    /// Whether `client` runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server. After a
-    /// rollback the client has the server's node id; after a reinstallation only the name and the address match.
+    /// Whether `client` runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was not a server.
+    /// After a rollback the client has the server's node id; after a reinstallation only the name and the address match.
     pub fn is_succeeded_by(&self, client: &ObservedClient) -> bool {
         let who = &client.who;
         // A promoted server (one with a `node`) has no name until it has caught up. Until then any name matches.

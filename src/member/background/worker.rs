@@ -118,7 +118,7 @@ pub(super) struct Worker {
     dirty: bool,
     /// Whether the last write found the disk full.
     hit_full_disk: bool,
-    /// Whether the last write was refused a descriptor or a thread.
+    /// Whether the last write failed because the system could not provide a file descriptor or a thread.
     hit_shortage: bool,
     /// Whether the last write has failed because of damage.
     hit_damage: bool,

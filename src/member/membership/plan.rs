@@ -239,7 +239,7 @@ impl MembershipView {
             return Ok(());
         }
 
-        // Count the voters that would remain. If `id` is no member, nothing is subtracted, and the caller rejects the id afterwards.
+        // Count the voters that would remain. If `id` is not a member, nothing is subtracted, and the caller rejects the id afterwards.
         let voters = self.count_voters(|_| true) - usize::from(member.is_some());
         let started = self.count_voters(|member| member.started) - usize::from(member.is_some_and(|member| member.started));
         if started < quorum(voters) {

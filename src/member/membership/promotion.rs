@@ -1,6 +1,7 @@
 //! Promotes learners automatically. There are two kinds:
 //!
-//! - A member that a client has added as a voter starts as a learner if it would raise the quorum. It is promoted individually.
+//! - A member that a client has added as a voter starts as a learner if it would raise the quorum. It is promoted individually, by the
+//!   rules of [`ready_voter`](MembershipView::ready_voter).
 //! - *Servers*, the members of the embedded mode, are added by an `Enlist` request, and are promoted as a group.
 //!
 //! Servers join as learners, and are promoted in a single change once all of them have the log. A cluster thus grows from one server to
@@ -13,11 +14,11 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
-//! There are two exceptions to waiting for the log: the replacement of a dead server, and a single server that fills a vacancy. In both
-//! cases the new server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is lost while
-//! that server catches up, its vote can then help to elect another. A server that stalls after its promotion is not removed, because that
-//! would leave its place empty. Instead, [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be
-//! replaced in turn.
+//! A server normally has to have the log before it is promoted. Two kinds of server are exempt: the replacement of a dead server, and a
+//! single server that fills a vacancy. In both cases the new server is promoted as soon as it runs, provided that the other voters can
+//! commit without it. If the leader is lost while that server catches up, its vote can then help to elect another. A server that stalls
+//! after its promotion is not removed, because that would leave its place empty. Instead,
+//! [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be replaced in turn.
 //!
 //! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
 //! records its group in `enlisted` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
@@ -263,10 +264,15 @@ impl MembershipView {
         Some(Membership::new(vec![voters, goal], self.nodes()).map_or(Step::Wait, Step::Promote))
     }
 
-    /// A member that was added as a voter and is ready for promotion.
+    /// A learner that was added as a voter and is ready for promotion. The quorum of n voters is n / 2 + 1, rounded down.
     ///
-    /// If its vote raises the quorum, it must be up and have the log. It need not have the log if all voters and a second such member are
-    /// up, because the two together let the cluster survive one more failure.
+    /// The first case that applies chooses the learner:
+    ///
+    /// 1. The number of voters is even, so one more leaves the quorum unchanged: 2 of 2 becomes 2 of 3. Any such learner is ready, even one
+    ///    that is down, but one that is up is preferred.
+    /// 2. The number is odd, so one more raises the quorum: 2 of 3 becomes 3 of 4. A learner is ready if it is up and has the log.
+    /// 3. The number is odd, and all voters and two such learners are up. One of the two is ready even without the log, and the other
+    ///    follows by case 1. Together they let the cluster survive one more failure: 2 of 3 becomes 3 of 5.
     fn ready_voter(&self) -> Option<u64> {
         let voters = self.voters();
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
@@ -411,7 +417,7 @@ impl ClusterMembership {
     fn find_stalled(&self, timers: &mut StallTimers, view: &MembershipView, servers: &[u64]) -> Vec<u64> {
         let progress = servers.iter().map(|&id| {
             // Progress is the sum of two numbers: the last log index that the server has, and the completed steps of its snapshots. A
-            // snapshot that is merely in flight is no sign of progress, because a stalled transfer is started again and again.
+            // snapshot that is merely in flight does not show progress, because a stalled transfer is started again and again.
             let snapshot_steps = self.ctx.counters().peers.get(id).map_or(0, |peer| peer.snapshot_steps());
             let matched = view.members.get(&id).map_or(0, |member| member.matched);
             let has_log = view.is_in_sync(id) && view.is_active(id);

@@ -2,8 +2,8 @@
 //! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::encoding::is_well_formed).
 //!
 //! The crate `x509-validator` can check name constraints too, but it refuses every chain with a constraint on e-mail addresses or on
-//! directory names. This module follows Go, and so etcd: it enforces e-mail constraints, and ignores directory name constraints unless the
-//! extension is critical.
+//! directory names. This module follows Go, and therefore etcd. It always enforces e-mail constraints. It ignores directory name
+//! constraints unless the extension is critical.
 
 use std::collections::BTreeSet;
 

@@ -158,7 +158,7 @@ struct Ordered {
     is_rebuild: bool,
     /// The clusters that are given up.
     former: Vec<u64>,
-    /// The members that answered before the order, and so are expected to join.
+    /// The members that answered before the order, and are therefore expected to join.
     present: Vec<Peer>,
 }
 

@@ -145,7 +145,7 @@ pub(crate) struct Hit {
     fills_cache: bool,
 }
 
-/// Lower and upper bounds on revisions; 0 is no bound.
+/// Lower and upper bounds on revisions; 0 means unbounded.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Filter {
     min_mod: i64,
@@ -196,7 +196,7 @@ pub(crate) struct RangeScan {
     limit: usize,
     /// The sort target, and whether the order is descending. `None` keeps the index's order.
     sort: Option<(SortTarget, bool)>,
-    /// Whether to apply the limit before the sort. etcd does so if a request has a sort target without an order.
+    /// Whether to apply the limit before the sort. etcd applies the limit first if a request has a sort target without an order.
     limit_before_sort: bool,
     filter: Filter,
     keys_only: bool,

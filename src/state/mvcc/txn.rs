@@ -184,7 +184,7 @@ impl<'a> KeySet<'a> {
         if end.is_some_and(|end| end <= start) {
             return;
         }
-        // The later of two ends. `None` means no upper bound, and so is the later one.
+        // The later of two ends. `None` means no upper bound, so it counts as the later end.
         let later = |a: Option<&'a [u8]>, b: Option<&'a [u8]>| Some(a?.max(b?));
         // Merge with the last span that starts at or before `start`, if it reaches `start`. Then absorb the spans that start up to `end`.
         if let Some((&first, &last)) = self.spans.range(..=start).next_back()

@@ -204,7 +204,8 @@ impl BlockMap {
         self.evict();
     }
 
-    /// Puts a block into the cache, unless it is already cached, or has been removed or replaced since the caller read it.
+    /// Puts a block into the cache. Does nothing if the block is already cached, or if it has been removed or replaced since the caller
+    /// read it.
     fn insert(&mut self, first: Revision, id: u64, block: Block) {
         let Some(slot) = self.blocks.get_mut(&first).filter(|slot| slot.meta.id == id && slot.cached.is_none()) else { return };
         self.cached_bytes += weight(&block);

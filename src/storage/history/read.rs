@@ -300,8 +300,8 @@ impl History {
         }
         match ahead.blocks.pop_front() {
             Some(next) if next.first == first && next.id == meta.id => Ok(Some(next.block)),
-            // A run of one block is read here. So is a block that a longer run has left out: it is either not on the backend yet or
-            // damaged, and `fetch` distinguishes the two cases.
+            // A run of one block is read here. A block that a longer run has left out is read here too: it is either not on the backend yet
+            // or damaged, and `fetch` distinguishes the two cases.
             _ => self.fetch(first, meta, false),
         }
     }

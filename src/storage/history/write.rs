@@ -13,7 +13,7 @@
 //!
 //! A [`BatchDraft`] collects the changes of a batch, block by block. Building a draft changes no other state, so an error (such as an
 //! unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions into puts,
-//! deletes and new totals. It also updates the digest for blocks, their bitmaps and metas; the draft does so for chunks.
+//! deletes and new totals. It also updates the digest for blocks, their bitmaps and metas; the draft updates the digest for chunks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -108,8 +108,8 @@ impl Sled {
             return Ok(Vec::new());
         }
         // The file `CURRENT` names the directories of the store in use, and `shared.current` is that store's id. Before the first value
-        // file is created, upgrade `CURRENT` to the version that also names the value files. Only the store in use may do so. A replacement
-        // store, which is being built from a snapshot, writes that version when it is activated.
+        // file is created, upgrade `CURRENT` to the version that also names the value files. Only the store in use may upgrade the file. A
+        // replacement store, which is being built from a snapshot, writes that version when it is activated.
         if self.values.is_empty() {
             let current = self.current(self.read().live()?.number);
             let owner = lock(&self.shared.current);

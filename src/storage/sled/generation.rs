@@ -5,10 +5,14 @@
 //! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which covers neither the device cache nor the new extents
 //!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
 //! - **sled recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
-//!   the new copy is still in a cache. A power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
-//!   predates the batch. The caller therefore syncs after every batch, through [`Generation::recycling_barrier`]. It syncs again right
-//!   before the next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is
-//!   disabled. Likewise, `db` is synced before it is opened, since recovery clears the segments that it finds unused.
+//!   the new copy is still in a cache. A power cut then loses data from an *earlier* sync. The danger lies between batches, because within
+//!   a batch sled recycles nothing that predates the batch. Four measures prevent the loss:
+//!
+//!   1. The caller syncs after every batch, through [`Generation::recycling_barrier`].
+//!   2. The caller syncs again right before the next batch, because reads also merge and write pages.
+//!   3. sled's own flusher thread, which moves pages at any time, is disabled.
+//!   4. `db` is synced before it is opened, because sled's recovery clears the segments that it finds unused.
+//!
 //! - **A full disk wedges sled** until it is reopened, and leaves a partial batch in memory. Space is therefore reserved (fallocate past
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the

@@ -30,8 +30,8 @@ impl Sled {
             return Ok(true);
         }
 
-        // The first phase: sled's own files. Damage here may lie in unused space and be harmless, so it is no error. It ends the phase, and
-        // is noted in `cursor.suspect`. The caller can then rewrite the database, which fails if live data is affected.
+        // The first phase: sled's own files. Damage here may lie in unused space and be harmless, so it is not an error. It ends the phase,
+        // and is noted in `cursor.suspect`. The caller can then rewrite the database, which fails if live data is affected.
         let bytes = match self.confirmed(|| self.verify_database(cursor.database_offset)) {
             Err(error @ Error::Corrupt { .. }) => {
                 cursor.suspect = Some(error);

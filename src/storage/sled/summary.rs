@@ -61,7 +61,7 @@ pub(super) fn is_missing(path: &Path, log: &LogFindings) -> bool {
     log.has_gap && small_files(path).all(|file| position_of(&file).is_none())
 }
 
-/// The end of the log at the time of a summary. `None` if the file is no summary.
+/// The end of the log at the time of a summary. `None` if the file is not a summary.
 fn position_of(file: &Path) -> Option<i64> {
     i64::from_str_radix(file.file_name()?.to_str()?.strip_prefix(PREFIX)?, 16).ok()
 }

@@ -136,7 +136,7 @@ impl LogCursor {
             }
             let (sequence, len) = match frame {
                 Some(frame) if is_frame_intact(&rest, segment.salt) => frame,
-                // A complete segment has at least one frame, and ends at the first bytes that are no frame header.
+                // A complete segment has at least one frame, and ends at the first bytes that are not a frame header.
                 None if end.is_none() && self.offset > SEGMENT_HEADER_LEN as u64 => break,
                 _ => return damaged(self.offset, "a frame does not match its checksum"),
             };

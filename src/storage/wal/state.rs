@@ -242,8 +242,11 @@ impl WalShared {
         false
     }
 
-    /// Marks a segment as damaged if the error is `Corrupt`, unless this segment or a newer one is already marked, or the log is not
-    /// [accepted](WalState::accepted) yet. Releases the lock.
+    /// Releases the lock, and marks a segment as damaged if all of these hold:
+    ///
+    /// - The error is `Corrupt`.
+    /// - Neither this segment nor a newer one is marked yet.
+    /// - The log has been [accepted](WalState::accepted).
     pub(super) fn report_damage(&self, mut state: MutexGuard<'_, WalState>, segment: &Segment, error: &Error) {
         // `None`, which means no damage so far, is less than any `Some`.
         let is_new = matches!(error, Error::Corrupt { .. }) && state.damaged < Some(segment.sequence);

@@ -177,7 +177,8 @@ impl Status {
     /// voter has no zone.
     pub(super) fn critical_zones(&self) -> Option<Vec<&str>> {
         let voters = || self.servers.iter().filter(|server| !server.member.is_learner);
-        // `up` has the zone of each reachable voter. A zone is critical if the reachable voters outside it are no majority of all voters.
+        // `up` has the zone of each reachable voter. A zone is critical if the reachable voters outside it are not a majority of all
+        // voters.
         let up: Vec<&str> = voters().filter(|server| server.answer.is_ok()).map(|server| self.zone_of(server)).collect::<Option<_>>()?;
         let is_critical = |zone: &&str| 2 * up.iter().filter(|other| *other != zone).count() <= voters().count();
         let mut critical: Vec<&str> = up.iter().copied().filter(is_critical).collect();

@@ -273,7 +273,7 @@ impl Status {
         // Add the node's warnings, except those that another problem explains.
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
-            // The server of an abandoned restore is not meant to start, so its failure is no problem of its own.
+            // The server of an abandoned restore is not meant to start, so its failure is not reported as a separate problem.
             NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|other| matches!(other, NodeWarning::RestoreAbandoned(_))),
             // `pressure_problem` has reported this already.
             NodeWarning::MemoryPressure(_) => self.health.is_short_of_memory,

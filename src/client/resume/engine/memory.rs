@@ -29,7 +29,8 @@ pub(super) struct EventMemory {
 
 enum State {
     Free,
-    /// The ticket holds the memory of the unread events. If it was denied the memory for further events, it also remembers how much.
+    /// The ticket holds the memory of the unread events. If a request for memory for further events has failed, the ticket also remembers
+    /// the amount requested.
     Holding(Ticket),
     Waiting(BoxFuture<'static, Result<Ticket>>),
     Granted(Ticket),

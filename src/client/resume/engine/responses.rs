@@ -127,7 +127,8 @@ impl Engine {
         // Whether the compaction has removed only replayed revisions, and none that the caller still needs.
         let lacks_only_replay =
             matches!(&watch.state, State::Open(open) if open.first_sent < compacted && compacted <= watch.cursor.next());
-        // Only quorate's server for tests gives a `cancel_reason` with a compaction. It does so to end the watch even if it could resume.
+        // Only quorate's server for tests gives a `cancel_reason` with a compaction. That reason ends the watch even if the watch could
+        // resume.
         let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
         if may_resume {

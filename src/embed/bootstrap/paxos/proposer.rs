@@ -117,7 +117,7 @@ impl PaxosNode {
         (mixed ^ (mixed >> 31)) % limit.max(1)
     }
 
-    /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; calling it at any other time is harmless.
+    /// Starts a proposal. [`tick`](Self::tick) calls this when enough nodes are ready; calling it at any other time is harmless.
     pub fn propose(&mut self) -> Vec<Effect> {
         let me = self.me.clone();
         let round = self.round;

@@ -4,7 +4,7 @@
 //! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
 //!
 //! # Liveness
-//! The control lane pings at every interval. The other lanes do so only while they serve a call or receive a large frame. When idle they
+//! The control lane pings at every interval. The other lanes ping only while they serve a call or receive a large frame. When idle they
 //! ping less often, but still often enough to keep a firewall from dropping the connection. A side that receives nothing for several ping
 //! intervals closes the stream. Silence is measured in timer ticks rather than elapsed time, so a process that was paused does not conclude
 //! that its peers were silent.

@@ -24,8 +24,8 @@ use crate::util::sync::lock;
 /// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
 
-/// Maximum number of events in a batch that the sending thread encodes with their previous pairs. A batch with more events is long. So is a
-/// batch whose previous pairs need more reading than a Range may do on the calling thread.
+/// Maximum number of events in a batch that the sending thread encodes with their previous pairs. A batch with more events is long. A batch
+/// is also long if its previous pairs need more reading than a Range may do on the calling thread.
 const PREV_INLINE: usize = 256;
 
 /// If a batch has at most this many events, a stream reads their previous pairs itself rather than wait for another stream that is already

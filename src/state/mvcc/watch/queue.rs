@@ -173,7 +173,7 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// Marks a watch as behind, unless it is behind already or does not want `revision`. Returns the session's waker, as
+    /// Marks a watch as behind. Does nothing if the watch is behind already, or does not want `revision`. Returns the session's waker, as
     /// [`push`](Self::push) does.
     #[must_use]
     pub fn mark_behind(&self, id: i64, revision: i64) -> Option<Waker> {

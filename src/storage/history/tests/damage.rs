@@ -188,7 +188,7 @@ fn salvage_reports_truncated_missing_and_overlapping_blocks() {
     }
 }
 
-/// A compaction leaves gaps between revisions. In an intact block, a gap after a lost record is no loss.
+/// A compaction leaves gaps between revisions. In an intact block, a gap after a lost record is not a loss.
 #[test]
 fn salvage_reports_the_exact_revision_of_a_lost_large_record() {
     let backend = memory(Content::new());

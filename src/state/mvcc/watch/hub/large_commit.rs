@@ -17,8 +17,8 @@ use crate::state::mvcc::watch::events::{BATCH_OVERHEAD, EVENT_BYTES};
 use crate::state::mvcc::{Committed, Event, STEP_KEYS, Store};
 use crate::util::sync::lock;
 
-/// The unit of work is a *visit*: adding one event to the groups of one range. Looking up an event's key costs `VISITS_PER_KEY` visits, and
-/// so does the first match of a group, plus one for each of its watches. A step ends after `STEP_VISITS`.
+/// The unit of work is a *visit*: adding one event to the groups of one range. Looking up an event's key costs `VISITS_PER_KEY` visits. The
+/// first match of a group costs the same, plus one visit for each of the group's watches. A step ends after `STEP_VISITS`.
 const VISITS_PER_KEY: usize = 32;
 const STEP_VISITS: usize = STEP_KEYS * VISITS_PER_KEY;
 
