@@ -8,6 +8,13 @@
 //! The distance by which the revision is raised is the *bump*. A [`Takeover`] says which earlier clusters the new cluster *claims* to
 //! replace. A *store* is a directory or an object store that holds backups and, with continuous backups, the log that was shipped there.
 //!
+//! A restore takes these steps:
+//!
+//! 1. `restore_as` has a *plan* made if a log is to be replayed. The plan names a backup, and the shipped log that continues it.
+//! 2. `restore_planned` opens the backup, finds the highest known revision, and refuses a bump that is too small.
+//! 3. `NewMember::write`, which `replace_member` calls with an empty directory, writes the new member's state, identity and log there.
+//! 4. `replace_member` installs that directory as the member, and moves the previous member aside.
+//!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
 //!
@@ -544,8 +551,14 @@ impl NewMember<'_> {
 
     /// The timeline of the new cluster, which begins at `first_revision`.
     ///
-    /// The timeline has a *fork* for each earlier timeline that it knows. A fork may *claim* that the new cluster replaces the earlier one,
-    /// whose servers then join the new cluster. [`Takeover::limit_claims`] decides which claims remain.
+    /// A *fork* is the new timeline's record of an earlier timeline. A *claim* is a fork which also says that the new cluster replaces the
+    /// earlier cluster, so that the earlier cluster's servers join the new one. The timeline is built in three steps:
+    ///
+    /// 1. Find the timelines in the stores that the new one replaces.
+    /// 2. Build a fork for each of them, and for the backup's timeline. At first these forks are all claims.
+    /// 3. Withdraw the unintended claims, with [`Takeover::limit_claims`].
+    ///
+    /// Data in etcd's format skips these steps, because it records no timeline.
     fn timeline(&self, backup: &Summary, first_revision: i64) -> Option<Timeline> {
         // Data in etcd's format records no timeline to fork from, so all of it counts as the new cluster's own. A timeline is needed only
         // to hold the forks that the operator has decided on.

@@ -10,7 +10,10 @@
 //!   half of what remains after standing memory and an allowance for busy connections. They get only half because their data is copied on
 //!   its way, and because the allocator keeps each thread's peak.
 //!
-//! Buffers are limited by [*kind*](Buffer::kind), such as uploads or reads: a kind is a group of parts whose bytes count towards one limit.
+//! Each buffer, such as uploads or reads, is one part. Its limit applies to its [*kind*](Buffer::kind): the buffer itself, plus any buffers
+//! that its data moves on to. Kinds overlap: reads and the results of writes both turn into responses, so unread responses count towards
+//! both kinds.
+//!
 //! Work waits only for the [`Queued`] buffers; the others hold what admitted work produces, such as responses. A [`Charge`] counts memory
 //! in a part until it is dropped, and an [`Account`] sums the charges of one connection.
 //!

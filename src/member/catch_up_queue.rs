@@ -10,9 +10,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A step is [overdue](PendingStep::is_overdue) once the store reaches the step's *due revision*: if it waited longer, its watches would
-//!   fall further behind. An overdue step skips the queue, so that watches can catch up with the writers. Catching up then gets more than
-//!   its fair share of time, which slows the writes that would otherwise outrun it. A short step is overdue from the start.
+//! - Each step has a *due revision*: the store revision up to which the step can wait without its watches falling further behind. Once the
+//!   store reaches that revision, the step is [overdue](PendingStep::is_overdue). An overdue step skips the queue, so that watches can
+//!   catch up with the writers. Catching up then gets more than its fair share of time, which slows the writes that would otherwise outrun
+//!   it. A short step is overdue from the start.
 //! - The queue holds at most one step per stream. The step of a closed stream is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,10 @@
 //! Compares a member's cluster with the clusters of the members in `initial-cluster`. This happens before each start, and is repeated for
 //! as long as any of those members is not a connected peer.
 //!
+//! The clusters may differ, because a restore or a recovery creates a new cluster while members of the old one may still run or return.
+//! Without the comparison, both clusters could take writes unnoticed. Depending on the outcome, a member carries on, stops taking writes,
+//! gives up its restored cluster, or moves its data aside and joins the cluster that replaces its own.
+//!
 //! A *profile* is a member's description of its cluster and its log. Each call carries the caller's profile, and each response carries the
 //! receiver's, so both apply the [rule](crate::recovery::rule), and each reaches a *verdict* on the other cluster. A member with another
 //! `initial-cluster-token` counts as silent. Two members with the same token belong to the same deployment in each of these cases:
@@ -38,8 +42,8 @@ impl Visitor<'_> {
         let answers = self.visit(peers).await;
 
         // A stopped member reads its log summary only once it meets another cluster, and knows whether it has a majority only once its
-        // peers answer. If the first round has changed either, send the profile again: the other cluster needs both for its verdict before
-        // this member serves.
+        // peers answer. So the first round may change `has_majority()` from `None` (no summary) to `Some`, or change the value inside. In
+        // both cases send the profile again: the other cluster needs the summary and that value for its verdict before this member serves.
         if sent_majority == has_majority() { answers } else { self.visit(peers).await }
     }
 

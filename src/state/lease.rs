@@ -15,9 +15,9 @@
 //! lease may thus outlive its TTL, but never expires early.
 //!
 //! There may be millions of leases, so no single call updates them all. A *promotion* to primary computes the deadlines of the leases in
-//! steps. A lease that is used before its step gets its deadlines at once. The deadlines of one lease are its *clock*. After an *outage*,
-//! during which clients could not renew their leases, [`postpone`](Lessor::postpone) delays all deadlines at once, through one offset that
-//! is subtracted from `now`.
+//! steps. If a lease is used before the promotion has reached it, that lease's deadlines are computed at once. The deadlines of one lease
+//! are its *clock*. After an *outage*, during which clients could not renew their leases, [`postpone`](Lessor::postpone) delays all
+//! deadlines at once, through one offset that is subtracted from `now`.
 //!
 //! # Lease lifecycle on the primary
 //!

@@ -82,7 +82,7 @@ impl Reserve {
         // The size of the value files swings with every compaction. So shrink the reserve only if it is more than about twice the wanted
         // size, or if the disk is nearly full.
         let is_excessive = len > wanted && (len > 2 * wanted + UNIT_BYTES || free < BASE_BYTES_MAX);
-        // Growth that would take the margin fails as if the disk were full.
+        // If growing the reserve would leave less than `MARGIN_BYTES` free, fail as if the disk were full.
         let resized = if len < wanted && free < wanted - len + MARGIN_BYTES {
             Err(Errno::NOSPC)
         } else if len < wanted || is_excessive {
