@@ -198,8 +198,11 @@ async fn history_ends_at_the_bound_after_a_warning() {
     let updates = fill(&cluster[0], |number| put(&key(number % KEYS), "value")).await;
     finish_step(&cluster, &format!("{updates} updates"));
 
+    // Another thread writes the log, so the line may follow the refusal.
+    let alarm = "memory-ceiling leaves: raising the NOSPACE alarm";
+    until_within("the alarm is logged", STEP_TIMEOUT, async || cluster[0].log().contains(alarm)).await;
     let log = cluster[0].log();
-    assert!(log.find("leave little memory").unwrap() < log.find("memory-ceiling leaves: raising the NOSPACE alarm").unwrap());
+    assert!(log.find("leave little memory").unwrap() < log.find(alarm).unwrap());
     restart(&mut cluster, KEYS).await;
     compact_and_write(&cluster, until_all_have(&cluster, KEYS).await).await;
 }
