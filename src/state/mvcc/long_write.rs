@@ -23,8 +23,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::allowance::record_work;
-use super::range::InlineBudget;
-use super::{INLINE_OPS, KeyRange, LockedState, STEP_KEYS, Store, StoreState, Writer, read_txn};
+use super::range::{InlineBudget, RangeScan};
+use super::{INLINE_OPS, KeyRange, LockedState, STEP_KEYS, Store, StoreState, Writer};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
@@ -176,7 +176,7 @@ impl WriteEstimate<'_> {
             && txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
                 Some(Request::RequestRange(range)) => {
                     // `fits` charges the keys and records that the Range would read to the budget.
-                    self.add_op(&range.range_end) && read_txn::scan(range, self.revision).fits(&mut self.reads)
+                    self.add_op(&range.range_end) && RangeScan::of_txn(range, self.revision).fits(&mut self.reads)
                 }
                 Some(Request::RequestPut(put)) => self.add_put(put),
                 Some(Request::RequestDeleteRange(delete)) => self.add_delete(delete),

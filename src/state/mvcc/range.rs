@@ -259,6 +259,12 @@ impl RangeResult {
 }
 
 impl RangeScan {
+    /// Creates a scan for a Range of a Txn, at `newest` if the Range names no revision. The scan holds no values in memory, because the
+    /// caller fetches the pairs itself.
+    pub(super) fn of_txn(request: &RangeRequest, newest: i64) -> Self {
+        RangeScan::new(request, if request.revision <= 0 { newest } else { request.revision }, 0)
+    }
+
     /// Creates a scan at revision `at`, which the caller has checked and pinned. If the request names no revision, the scan may read a
     /// newer revision. The request must have passed [`check`].
     pub fn new(request: &RangeRequest, at: i64, hold_bytes: usize) -> Self {

@@ -58,7 +58,7 @@ fn is_short(store: &Store, state: &StoreState, request: &TxnRequest) -> bool {
         // A compare may visit every key of its range. It reads the keys' records only if it compares values.
         budget.visit(&KeyRange::new(&compare.key, &compare.range_end), state.revision, usize::MAX, |_| reads_values)
     });
-    compares_fit && all_ranges(request).all(|range| scan(range, state.revision).fits(&mut budget))
+    compares_fit && all_ranges(request).all(|range| RangeScan::of_txn(range, state.revision).fits(&mut budget))
 }
 
 fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
@@ -70,12 +70,6 @@ fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
 
 fn all_ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     ranges(&request.success).chain(ranges(&request.failure))
-}
-
-/// A scan for a Range of a Txn, at `newest` if the Range names no revision. The scan may keep 0 bytes of values in memory, because the
-/// caller fetches the pairs itself.
-pub(super) fn scan(range: &RangeRequest, newest: i64) -> RangeScan {
-    RangeScan::new(range, if range.revision <= 0 { newest } else { range.revision }, 0)
 }
 
 /// A read-only Txn that exceeds the inline limits.
@@ -141,7 +135,7 @@ impl LongTxn {
         let mut responses = Vec::with_capacity(ops.len());
         for range in ranges(ops) {
             tally.ranges += 1;
-            let scan = scan(range, self.revision);
+            let scan = RangeScan::of_txn(range, self.revision);
             ticket.grow_to(bytes + scan.working_bytes(store))?;
             let result = scan.within(allowance).select(store, &mut budget)?;
             let mut kvs = Vec::new();

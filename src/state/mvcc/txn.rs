@@ -675,10 +675,7 @@ fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, bud
 fn measure(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<()> {
     for op in ops {
         match op {
-            Request::RequestRange(range) if !range.count_only => {
-                let at = if range.revision <= 0 { writer.at() } else { range.revision };
-                RangeScan::new(range, at, 0).measure_in(writer, budget)?;
-            }
+            Request::RequestRange(range) if !range.count_only => RangeScan::of_txn(range, writer.at()).measure_in(writer, budget)?,
             Request::RequestDeleteRange(delete) if delete.prev_kv => measure_now(writer, &delete.key, &delete.range_end, budget)?,
             Request::RequestPut(put) if put.prev_kv => measure_now(writer, &put.key, &Bytes::new(), budget)?,
             _ => {}
