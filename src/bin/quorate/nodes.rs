@@ -1,6 +1,5 @@
 //! `quorate node`: lists and changes the nodes of a cluster in embedded mode.
 
-use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,7 +12,7 @@ use quorate::embed::admin::{Admin, CredentialsSummary, NodeSummary};
 use quorate::embed::membership::MembershipChange;
 
 use super::backups::time;
-use super::output::table;
+use super::output::{print_result, table};
 use super::{recover, run_command, unsupported};
 
 /// The end of a message about a promotion. It says when the promoted node starts serving.
@@ -27,7 +26,7 @@ const RESUME_POLL: Duration = Duration::from_millis(250);
 pub fn run(command: NodeCommand) -> ExitCode {
     if command == NodeCommand::Token {
         let token: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
-        return if writeln!(std::io::stdout(), "{token}").is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        return print_result(&format!("{token}\n"), ExitCode::SUCCESS);
     }
     // With both fields empty, the environment variables of an embedded node, such as `JOIN`, locate the cluster.
     let source = ClusterSource::Nodes { data_dir: None, endpoints: Vec::new() };

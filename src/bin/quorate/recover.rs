@@ -66,6 +66,7 @@ pub async fn nodes(admin: &Admin, keep: Option<&str>, is_confirmed: bool) -> Res
     Ok(format!("recovered: the cluster accepts writes, and has {servers}\n{next}"))
 }
 
+/// Prints the plan or the progress. A write error must not interrupt a recovery; it is reported with the final result.
 fn print(text: &str) {
     let _ = write!(std::io::stdout(), "{text}");
 }
