@@ -31,29 +31,27 @@ use crate::runtime::environment;
 use crate::storage::dir::{DataDir, Forcing, Identity};
 use crate::storage::wal::Wal;
 
-/// The id of the old cluster, if an interrupted start has already stored a new id.
-///
-/// # Errors
-/// `Io`.
-pub(super) fn half_left_cluster(dir: &DataDir) -> Result<Option<u64>> {
-    let Some(Forcing::Begun { old_cluster }) = dir.forcing()? else { return Ok(None) };
-    Ok(dir.identity().is_some_and(|identity| identity.cluster_id != old_cluster).then_some(old_cluster))
+/// The id of the old cluster, if an interrupted start has already stored a new id in `identity`.
+pub(super) fn half_left_cluster(progress: Option<Forcing>, identity: &Identity) -> Option<u64> {
+    let Some(Forcing::Begun { old_cluster }) = progress else { return None };
+    (identity.cluster_id != old_cluster).then_some(old_cluster)
 }
 
-/// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`. `membership` is the latest
-/// membership in the directory.
+/// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`. `progress` and `membership` are
+/// the values that were read from the directory.
 ///
 /// # Errors
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
 pub(super) async fn apply(
     is_requested: bool,
+    progress: Option<Forcing>,
     dir: &mut DataDir,
     wal: &Wal,
     membership: &Membership,
     connector: &ChannelConnector,
 ) -> Result<()> {
     let identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
-    if is_requested && dir.forcing()? == Some(Forcing::Done) {
+    if is_requested && progress == Some(Forcing::Done) {
         tracing::warn!(
             "force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag. To apply it again, start \
              once without it"
@@ -63,7 +61,7 @@ pub(super) async fn apply(
 
     // A member without others has already left, has always been alone, or is starting for the first time.
     if membership.nodes().any(|(id, _)| *id != identity.member_id) {
-        if let Some(old_cluster) = half_left_cluster(dir)? {
+        if let Some(old_cluster) = half_left_cluster(progress, &identity) {
             leave(dir, wal, membership, identity.member_id, old_cluster).await?;
         } else if is_requested {
             refuse_if_majority_is_up(&identity, membership, connector).await?;

@@ -138,7 +138,8 @@ impl OpenMember {
         ignore_full_disk(dir.claim_log())?;
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
-        let is_forced = config.force_new_cluster || super::force_new_cluster::half_left_cluster(&dir)?.is_some();
+        let forcing = dir.forcing()?;
+        let is_forced = config.force_new_cluster || super::force_new_cluster::half_left_cluster(forcing, &identity).is_some();
         // Refuse the directory of another member or another cluster. A member that cannot have a write yet has nothing to protect.
         if matches!(origin, Origin::Configured) && !is_forced && !is_blank(&identity, &wal, &machine) {
             super::misplaced::check(config, &identity, &membership, &connector).await?;
@@ -150,7 +151,7 @@ impl OpenMember {
             ignore_full_disk(dir.set_name(&config.name))?;
         }
 
-        super::force_new_cluster::apply(config.force_new_cluster, &mut dir, &wal, &membership, &connector).await?;
+        super::force_new_cluster::apply(config.force_new_cluster, forcing, &mut dir, &wal, &membership, &connector).await?;
         identity.cluster_id = dir.identity().map_or(identity.cluster_id, |stored| stored.cluster_id);
 
         if discovered.is_none() && !identity.joined && wal.log_state().last.is_none() {
