@@ -96,9 +96,9 @@ impl Standalone {
         let Standalone { config, stop, .. } = self;
 
         // If root runs the member in a service's directory, the service could not open the new files later. The keeper therefore hands them
-        // to the directory's owner while the member runs. It gets only the member's own subdirectories, because the data directory may hold
-        // other programs' files too; `fixtures` has the generated certificates. `add(marker, dir)` has the files in `dir` handed over,
-        // unless root owns `marker`, which shows that the member usually runs as root.
+        // to the directory's owner while the member runs. It covers only the member's own subdirectories, because the data directory may
+        // hold other programs' files too; `fixtures` holds the generated certificates. `add(marker, dir)` registers `dir`, but does nothing
+        // if root owns `marker`, because the member then usually runs as root.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
         keeper.add(&member, &member);

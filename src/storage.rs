@@ -25,6 +25,7 @@
 //! - A *shortage* is a temporary lack of file descriptors or threads.
 //!
 //! # Durability levels
+//! The durability of a batch depends on the results of the backend's `apply` and `sync`:
 //! 1. `apply` failed: the batch is applied either fully or not at all, and only `reopen` (or a restart) reveals which. Until then no other
 //!    batch can be applied, and reads either see the state before the batch or fail; they never see a partial batch.
 //! 2. `apply` returned `Ok`: the batch survives a process crash (kill -9) and a `reopen`. If fsync is disabled, this holds only after the

@@ -141,16 +141,16 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let revision = own.revision.max(head.revision);
     let is_range_known = is_start_known && revision > last_shared && !others().any(|other| other.shares_timeline(own));
 
-    // Whether `revision` covers all of the side's writes. It need not for a server without a quorum, which cannot apply its uncommitted
-    // entries. It never does for a backup, whose revision is only a lower bound.
+    // Whether `revision` covers all of the side's writes. A server without a quorum may have more writes, because it cannot apply its
+    // uncommitted entries. A backup may always have more, because its revision is only a lower bound.
     let has_all_applied = match head.kind() {
         Kind::Server => side.head.has_quorum() || own.last_write.is_none_or(|write| write.index <= own.committed),
         Kind::SetAside => true,
         Kind::Backup => false,
     };
-    // `rule::loss(a, b)` tells which of `b`'s writes are lost if `a` takes its place. Without its last write, the summary has only the
-    // writes inherited from earlier clusters. If another side lacks any of those, this side has more writes of its own than `own_revisions`
-    // shows.
+    // `rule::loss(a, b)` tells which of `b`'s writes are lost if `a` takes the place of `b`. `inherited` is this side's summary without its
+    // last write, which leaves only the writes inherited from earlier clusters. If another side lacks any inherited write, this side has
+    // more writes of its own than `own_revisions` shows.
     let inherited = LogSummary { last_write: None, ..own.clone() };
     // Writes carry no timestamps, so the earliest backup that has all of the side's writes gives the best bound on their time.
     let has_all_writes = |saved: &LogSummary| saved.shares_timeline(own) && rule::loss(saved, own) == Loss::None;

@@ -120,12 +120,14 @@ impl Sources {
         self.find_lost_suffixes().await;
     }
 
-    /// For two clusters that do not have each other's addresses in their lists: whether they are strangers, although one claims the other.
+    /// Whether two clusters are strangers, although one has restored itself from the other's backups. Call this only for clusters that do
+    /// not list each other's addresses.
     ///
-    /// A cluster that has restored itself from another cluster's backups *claims* to replace that cluster. A staging cluster that was given
-    /// a copy of the backups makes this claim just as a real successor does, but only the successor writes its own backups to the original
-    /// store. So the two are strangers if only such a [self-restore](rule::rests_on_self_restore) relates them, and the claimed cluster's
-    /// backup store has no backup of the self-restored cluster.
+    /// Such a *self-restored* cluster *claims* to replace the original cluster. A real successor makes this claim, but so does a staging
+    /// cluster that was given a copy of the backups. The difference is that only the successor writes its own backups to the original
+    /// store. So the two clusters are strangers if both of these hold:
+    /// - Nothing but the [self-restore](rule::rests_on_self_restore) relates them.
+    /// - The original cluster's backup store has no backup of the self-restored cluster.
     pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
         // Whether only a self-restore relates `claimant` to the *family* of `claimed`: that cluster, and those that it replaces.
         let has_self_restored = |claimant: &ServerProfile, claimed: &ServerProfile| {

@@ -1,6 +1,9 @@
-//! One server's verdicts on the clusters that it has met: applies the [rule](super::rule), and keeps the results. It does no I/O; the
-//! [arbiter](super::arbiter) supplies the log, and stores the file. A *rival* is a cluster from which this one has diverged. It is
-//! *settled* once that divergence is over.
+//! One server's verdicts on the clusters that it has met. When servers of two clusters *meet*, they exchange *profiles*, which describe
+//! their clusters and logs. This module applies the [rule](super::rule) to the other server's profile, and keeps the result. It does no
+//! I/O; the [arbiter](super::arbiter) supplies the log, and stores the verdicts in a file.
+//!
+//! A *rival* is a cluster from which this cluster has diverged. The rival's flag `stops_writes` says that this cluster takes no writes
+//! because of it. A rival is *settled* once the divergence is over.
 //!
 //! For example, cluster A ran on the servers a, b and c. An operator has recovered cluster B from c, which makes B the *successor* of A.
 //! The servers a and b have writes that B lacks, and whose loss no operator has accepted.
@@ -80,8 +83,8 @@ impl Verdicts {
         Some(log_summary)
     }
 
-    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. For release 0.1.5,
-    /// `with_separate` lists the clusters from which this one has forked without replacing them.
+    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. `with_separate` adds a field
+    /// that release 0.1.5 reads: the clusters from which this cluster has forked without replacing them.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
@@ -239,9 +242,11 @@ impl Verdicts {
         }
     }
 
-    /// The fate of the stopped server. A meeting may have told the server to leave its cluster, that is, to join a successor or to abandon
-    /// its restored cluster. `has_left` says whether that verdict still stood when the rule was applied again, to the server's final log.
-    /// If the verdict was to join, `file.has_yielded` is set too.
+    /// Whether the stopped server stays in its cluster, is replaced, or is abandoned.
+    ///
+    /// A meeting may have told the server to *leave*: to join a successor, or to abandon its restored cluster. Once the server has stopped,
+    /// the arbiter applies the rule again, to the final log. `has_left` says that the verdict still stood then. If the verdict was to join,
+    /// `file.has_yielded` is set too.
     pub fn fate(&self, has_left: bool) -> Fate {
         match self.file.abandoned.clone() {
             _ if has_left && self.file.has_yielded => Fate::Replaced,

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! # Invariants
-//! - Values follow a moment after the source's, in order; some may be skipped. The receivers close with the source.
-//! - The first [`OWN_CHANNELS_MAX`] subscribers each get a channel of their own. The receiver of such a channel starts with the current
-//!   value, and a `Ref` that it keeps delays only its own receiver and that receiver's clones.
+//! - A subscriber sees the source's values in order, after a short delay; some may be skipped. The receivers close with the source.
+//! - The first [`OWN_CHANNELS_MAX`] subscribers each get a channel of their own, which starts with the current value. If such a subscriber
+//!   keeps a `Ref`, it delays only its own receiver and that receiver's clones.
 //! - A subscriber has a thread only while its value changes, or while it keeps a `Ref` across a change.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};

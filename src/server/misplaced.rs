@@ -1,8 +1,8 @@
 //! Refuses to start on a data directory that evidently belongs to another member or another cluster.
 //!
-//! The directory determines a member's identity, and the first-start flags are ignored afterwards, so a member may be renamed or moved and
-//! its `initial-cluster` may be outdated. But the starts on the left could never work, or would serve data that is not the cluster's. The
-//! right column says whose directory it is:
+//! The directory determines a member's identity, and the flags for the first start are ignored afterwards. So a member may be renamed or
+//! moved, and its `initial-cluster` may be outdated. Three cases are refused all the same, because the member could never work, or would
+//! serve data that is not the cluster's. The left column shows the evidence, and the right column the conclusion:
 //!
 //! ```text
 //! --name b, at b's peer URL, on a's directory                               another member's directory
@@ -11,9 +11,11 @@
 //!     at our URL, and the directory lists us at a different URL
 //! ```
 //!
-//! A member that was bootstrapped alone, is still alone, and now has other members in `initial-cluster` only gets a warning: its data may
-//! be the authoritative copy. With `initial-cluster-state=auto` only the first row applies. In the other two cases such a member starts,
-//! and then [recovery](crate::recovery) compares the two clusters by their writes.
+//! With `initial-cluster-state=auto` only the first case is refused. In the other two the member starts, and [recovery](crate::recovery)
+//! then compares the two clusters by their writes.
+//!
+//! A fourth case gets only a warning: a member has been alone since its bootstrap, but `initial-cluster` now lists other members. Its data
+//! may be the authoritative copy.
 //!
 //! # Invariants
 //! - A directory is never taken for another cluster's if a member of its own cluster responds. Nor is it refused merely because

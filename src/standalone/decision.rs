@@ -1,4 +1,6 @@
-//! The rules of `initial-cluster-state=auto`, as functions of the other members' answers.
+//! The rules of `initial-cluster-state=auto`, as functions of the answers from the *listed* members, which are those in `initial-cluster`.
+//! [`next_step`] decides whether a member without usable data joins a cluster, creates one, or waits. [`is_removed`] and [`is_stranded`]
+//! tell an existing member that it has lost its place in its cluster.
 //!
 //! A member is *blank* until it receives its first entry that could hold a write. A running member that is not blank is a *holder* of its
 //! cluster's data.
@@ -82,10 +84,11 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 /// Discards the answers from members of other deployments that happen to have the same token. `urls` are the peer URLs known to the caller,
 /// which has no data.
 ///
-/// A member belongs to the deployment if its `initial-cluster` or its membership has another member at one of `urls`, or if its family
-/// overlaps that of such a member. A *family* is a cluster and the earlier clusters that it claims to replace. While a cluster grows, it
-/// can happen that no member knows any of `urls` yet. A member then belongs if it has the name that the caller's list gives for its
-/// address.
+/// A *family* is a cluster and the earlier clusters that it claims to replace. A member belongs to the deployment in each of these cases:
+/// - It *knows* one of `urls`: its `initial-cluster` or its membership has another member there.
+/// - Its family overlaps the family of a member that knows one of `urls`.
+/// - No member knows any of `urls` yet, as can happen while a cluster grows, and the member has the name that the caller's list gives for
+///   its address.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family = |profile: ServerProfile| -> Vec<u64> {
         profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()

@@ -280,10 +280,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // `is_copy` below detects a directory that was copied from another deployment: the peer URLs stored in it are all missing from the
-        // settings. It would miss a backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet
-        // (`is_unconfirmed`). That is a one-member cluster at the default peer URL, which the listed members could never join. It has no
-        // stored peers, so pass the default URL as if it were a peer's.
+        // `is_copy` below detects a directory that was copied from another deployment: none of its stored peer URLs is in the settings. One
+        // case needs help: a backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet
+        // (`is_unconfirmed`). Such a restore creates a one-member cluster at the default peer URL, which the listed members could never
+        // join. That cluster has no stored peers, so `is_copy` would miss it. Pass the default URL as if it were a peer's.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
@@ -371,7 +371,8 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
-        // `restores` means `--restore=auto`. `seen_running` is the id of a cluster that was seen writing to the store, or 0: see below.
+        // `restores` means `--restore=auto`. `seen_running` is the id of a cluster that was seen writing to the store, or 0. This member
+        // must never restore that cluster by itself.
         if self.options.restores && store.is_none() {
             let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
             store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config)?;
@@ -382,7 +383,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 Finding::Empty => None,
                 Finding::Restore(point) => Some(point),
                 Finding::Wait(why) => {
-                    // Remember `seen_running` across restarts, so that this member never restores that cluster by itself.
+                    // Remember `seen_running` across restarts.
                     directory::set_seen_running(self.config, store.seen_running)?;
                     return Ok(Attempt::Wait(format!("restore is auto: {why}"), STORE_POLL));
                 }

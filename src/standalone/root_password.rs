@@ -55,7 +55,7 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
 /// Sets a warning in the member's health while the password does not protect the store. Resets the password once, if the settings ask for
 /// that. Runs until the future is dropped.
 pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut password: Password) {
-    // Wait until the member has applied what the cluster has committed, so that its users are current.
+    // Wait until the member has applied all committed entries, so that its users are current.
     catch_up(member).await;
     let mut must_reset = options.resets_root_password;
     let mut checked = None;

@@ -14,10 +14,10 @@
 //! are never replicated. So a new leader gives every lease its full TTL again, or the remaining time of its checkpoint if it has one. A
 //! lease may thus outlive its TTL, but never expires early.
 //!
-//! There may be millions of leases, so no single call updates them all. A *promotion* to primary computes the deadlines of the leases in
-//! steps. If a lease is used before the promotion has reached it, that lease's deadlines are computed at once. The deadlines of one lease
-//! are its *clock*. After an *outage*, during which clients could not renew their leases, [`postpone`](Lessor::postpone) delays all
-//! deadlines at once, through one offset that is subtracted from `now`.
+//! The deadlines of one lease are its *clock*. There may be millions of leases, so no single call updates all clocks:
+//! - A *promotion* to primary starts the clocks in steps. If a lease is used before the promotion has reached it, its clock starts at once.
+//! - After an *outage*, during which clients could not renew their leases, [`postpone`](Lessor::postpone) delays all deadlines through one
+//!   offset, which is subtracted from `now`.
 //!
 //! # Lease lifecycle on the primary
 //!

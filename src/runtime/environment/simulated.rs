@@ -1,4 +1,10 @@
-//! The environment with the feature `simulation`. Outside a simulation it behaves like the system's.
+//! The [environment](super) in builds with the feature `simulation`: randomness, a wall clock and tasks that a seed determines.
+//!
+//! A simulation calls [`enter`] on its thread, which stores a seeded generator and the start time in thread-locals. It then runs each
+//! member in a [`Process`]. Each task of the member is wrapped in an [`Owned`], which polls the task only while its process is neither
+//! paused nor killed. [`Runtime`] makes openraft use the same generator and the same wrapper.
+//!
+//! On a thread that runs no simulation, the functions use the system's randomness, clock and threads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -1,4 +1,8 @@
-//! The client port of an in-memory member. It is served on a thread of its own, so that its connections can outlive the member's server.
+//! The client port of an in-memory member, which the test server runs.
+//!
+//! A test can replace the member's server without disconnecting its clients. For that, the port is served on a thread of its own, and its
+//! connections can outlive a server. Each server calls `serve` when it starts, and `close` when it stops. If `keep` was called in between,
+//! the port stays open, and the next server takes over its connections.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};

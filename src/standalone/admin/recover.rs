@@ -5,8 +5,7 @@
 //!
 //! The *order* to keep a side goes to the *holder*, the member with that side's newest data:
 //! - `Keep`, if the side has a quorum.
-//! - `Recover` otherwise. The holder *rebuilds*: it creates a new cluster from the data that the side's `head` describes.
-//!
+//! - `Recover` otherwise. The holder then *rebuilds*: it creates a new cluster from the side's newest data, which is called its *head*.
 
 use std::time::Duration;
 

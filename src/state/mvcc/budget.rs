@@ -1,6 +1,8 @@
 //! Limits on the work and the response size of one Txn or DeleteRange, and the costs that count against them.
 //!
-//! The size of a response is measured against the state before the Txn, and only if the response has more than 32 pairs.
+//! Before a request changes anything, it is evaluated against the current state, and charges its work to a [`Budget`]. If its response will
+//! have more than 32 key-value pairs, their size is measured in that same state, and charged too. A request that exceeds either limit is
+//! refused.
 
 use crate::error::{ApplyError, Result};
 

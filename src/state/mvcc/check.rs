@@ -23,6 +23,8 @@ impl Store {
         if state.compacted > state.revision {
             return Err(format!("compacted {} above revision {}", state.compacted, state.revision));
         }
+
+        // List every revision in the index, with its key and whether it is a tombstone.
         state.index.check_invariants();
         let mut indexed = BTreeMap::new();
         for (key, entry) in state.index.range(&[], Bound::Unbounded) {
@@ -33,6 +35,8 @@ impl Store {
                 }
             }
         }
+
+        // Build the same list from the history.
         let mut stored = BTreeMap::new();
         let scanned = self.history.scan(Revision::default(), Revision { main: i64::MAX, sub: 0 }, &mut |revision, record| {
             let kv = EncodedKv::from_encoded(record.bytes.clone()).decode().map_err(|_| self.history.missing(revision))?;
@@ -46,6 +50,7 @@ impl Store {
                 return Err(format!("revision {revision:?} is due to be marked dead, but is missing from the history"));
             }
         }
+
         if indexed != stored {
             let only: Vec<_> = indexed.iter().filter(|entry| stored.get(entry.0) != Some(entry.1)).take(3).collect();
             let other: Vec<_> = stored.iter().filter(|entry| indexed.get(entry.0) != Some(entry.1)).take(3).collect();

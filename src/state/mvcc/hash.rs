@@ -1,6 +1,6 @@
 //! HashKV: a checksum of the history that is equal on all members with the same history, and equal to etcd's.
 //!
-//! # What is hashed
+//! # Hashed data
 //! The hash is a CRC-32C over the literal string `"key"`, and then over each record up to the hashed revision, in order. Each record
 //! contributes its revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a
 //! tombstone), followed by its bytes.

@@ -1,5 +1,7 @@
-//! Visits the keys of a range at one revision, a step at a time. Unlike a [`RangeScan`](super::range::RangeScan), it holds only the keys of
-//! one step, so it can neither sort nor filter.
+//! Visits the keys of a range at one revision, in key order. Each *step* locks the index once, and collects a bounded number of *hits*:
+//! keys that exist at that revision, each with the revision of its record.
+//!
+//! Unlike a [`RangeScan`](super::range::RangeScan), a walk holds only the hits of one step, so it can neither sort nor filter.
 
 use std::sync::Arc;
 
@@ -62,6 +64,7 @@ impl RangeWalk {
         }
     }
 
+    /// Returns the hits of the step that begins at the key `from`. If keys remain, sets `self.from` to the start of the next step.
     fn take_step(&mut self, from: &[u8]) -> Vec<Hit> {
         let state = self.store.state();
         let Some((_, end)) = self.range.span() else {
@@ -71,6 +74,7 @@ impl RangeWalk {
 
         let mut entries = state.index.range(from, end);
         let live = entries.by_ref().take(STEP_KEYS).filter_map(|(key, entry)| Some((key, entry.at(self.at)?)));
+        // Copy the key only for `keys_only`. Otherwise the record is read later, and it contains the key.
         let name = |key: super::tree::TreeKey<'_>| if self.keys_only { key.to_vec().into() } else { Bytes::new() };
         let hits = live.take(self.left).map(|(key, found)| hit(name(key), found, self.keys_only).bypassing_cache()).collect();
         self.from = entries.next().map(|(key, _)| key.to_vec());

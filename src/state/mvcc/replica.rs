@@ -1,8 +1,9 @@
 //! An in-memory [`Store`] that replicates a subset of another store's keys, with their original revisions.
 //!
-//! A mirror keeps its data in a replica. The replica starts from a [listing](loader) of the keys, and is treated as compacted at the
-//! listing's revision. It then applies the events of the source store. Its history has gaps at the revisions that wrote only other keys.
-//! Ranges and watches work on a replica as they do on a member's store. Reads of a single key try a [hash table](current) first.
+//! A *mirror*, which is a client's local copy of some keys, keeps its data in a replica. The replica starts from a [listing](loader) of the
+//! keys, and is treated as compacted at the listing's revision. It then applies the events of the source store. Its history has gaps at the
+//! revisions that wrote only other keys. Ranges and watches work on a replica as they do on a member's store. A read of a single key tries
+//! a [hash table](current) first.
 //!
 //! # Invariants
 //! - A replica has a memory limit, which its live key-value pairs may use up. The history and the hash table each use at most half of the

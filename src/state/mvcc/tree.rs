@@ -85,7 +85,7 @@ pub enum Bound<'a> {
     Unbounded,
 }
 
-/// What [`Tree::update`] does with the entry after the closure has seen (and perhaps changed) its value.
+/// The action that [`Tree::update`] takes on the entry, after the closure has seen (and perhaps changed) its value.
 #[derive(Debug)]
 pub enum Edit<V> {
     /// Neither inserts nor removes an entry.

@@ -56,6 +56,7 @@ impl<R: Read> Decoder<R> {
         if magic != MAGIC {
             return Err(Error::Format { path: frames.path, what: "the file is not a snapshot".into() });
         }
+
         let (found, mut payload) = frames.next()?;
         if found != kind::HEADER {
             return Err(frames.corrupt(MAGIC.len() as u64, "the first frame is not a header"));
@@ -68,6 +69,7 @@ impl<R: Read> Decoder<R> {
             }
             Err(_) => return Err(frames.corrupt(MAGIC.len() as u64, "the header is too short")),
         }
+
         let header = Header::decode(payload).map_err(|what| frames.corrupt(MAGIC.len() as u64, what))?;
         let checker = ItemChecker { revision: header.revision, ..ItemChecker::default() };
         Ok(Decoder { frames, header, checker, frame: Bytes::new(), frame_end: 0, single: false, state: DecoderState::Items })
@@ -126,6 +128,7 @@ impl<R: Read> Decoder<R> {
                 _ => return Err(self.frames.corrupt(at, format!("unexpected frame of kind {found} among the items"))),
             }
         }
+
         let at = self.frame_end - self.frame.len() as u64;
         let item = parse_item(&mut self.frame).ok_or_else(|| self.frames.corrupt(at, "an item is malformed or overruns its frame"))?;
         if self.single && !self.frame.is_empty() {
@@ -144,11 +147,13 @@ impl<R: Read> Decoder<R> {
         if stated != counted {
             return Err(self.frames.corrupt(at, format!("expected {stated:?} metas, records and bytes, found {counted:?}")));
         }
+
         let at = self.frames.offset;
         let (found, zeros) = self.frames.next()?;
         if found != kind::PADDING || !self.frames.offset.is_multiple_of(BLOCK) || zeros.iter().any(|byte| *byte != 0) {
             return Err(self.frames.corrupt(at, "invalid padding after the end frame"));
         }
+
         let at = self.frames.offset;
         // Take the hash before the stored one is read, since reading extends it. A transfer without a sha256 must end in zeros.
         let sha256 = self.frames.sha.as_ref().map_or([0; SHA_LEN], Sha256::hash);
@@ -195,6 +200,7 @@ impl<R: Read> FrameReader<R> {
         let len = fields.get_u32_le() as usize;
         let kind = fields.get_u8();
         let sequence = fields.get_u64_le();
+
         // The checksum can only be verified after reading the payload, so first reject a length that is impossible for this kind of frame.
         let possible = match kind {
             kind::HEADER => (HEADER_FIXED..=HEADER_FIXED + VERSION_MAX).contains(&len),
@@ -207,6 +213,7 @@ impl<R: Read> FrameReader<R> {
         if !possible {
             return Err(self.corrupt(at, format!("invalid length {len} for a frame of kind {kind}")));
         }
+
         let payload = self.read_up_to(len)?;
         if payload.len() < len {
             return Err(self.corrupt(self.offset, "the snapshot is truncated"));

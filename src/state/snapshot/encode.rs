@@ -89,6 +89,7 @@ impl Encoder {
             return Err(refused("an item was pushed after the end, or before all chunks were taken".into()));
         }
         self.checker.take(item).map_err(refused)?;
+
         let len = match item {
             Item::Meta { key, value } => META_HEAD + key.len() + value.len(),
             Item::Record { bytes, .. } => RECORD_HEAD + bytes.len(),
@@ -96,6 +97,7 @@ impl Encoder {
         if self.frame.len() + len > self.frame_max {
             self.close_frame();
         }
+
         // The lengths fit in a `u32`, because they were checked to be at most ITEM_MAX.
         match item {
             Item::Meta { key, value } => {
@@ -125,15 +127,18 @@ impl Encoder {
             return summary.clone();
         }
         self.close_frame();
+
         let mut end = [0; END_LEN];
         let mut fields = &mut end[..];
         fields.put_u64_le(self.checker.metas);
         fields.put_u64_le(self.checker.records);
         fields.put_u64_le(self.checker.content_bytes);
         self.emit_frame(kind::END, &end);
+
         // The padding frame, including its own head, must end at a multiple of `BLOCK`.
         let padding = padding(self.size + FRAME_HEAD as u64);
         self.emit_frame(kind::PADDING, &[0; BLOCK as usize][..padding]);
+
         let sha256 = self.sha.as_ref().map_or([0; SHA_LEN], Sha256::hash);
         self.out.put_slice(&sha256);
         let summary = self.checker.summary(&self.header, self.size + SHA_LEN as u64, sha256);

@@ -106,6 +106,8 @@ impl BoltFile {
                 "the file was written on a big-endian machine, such as s390x, and cannot be read; copy the keys with `etcdctl make-mirror`";
             return Err(Error::Format { path: path.to_owned(), what: what.into() });
         }
+
+        // Use the valid meta page with the higher transaction id.
         let read = |at: u64| {
             let mut page = [0; HEADER_BYTES + META_BYTES + 8];
             file.read_exact_at(&mut page, at).ok().and_then(|()| meta(&page))
@@ -116,6 +118,7 @@ impl BoltFile {
         let sizes = std::iter::successors(Some(*PAGE_BYTES.start()), |size| Some(size * 2)).take_while(|size| PAGE_BYTES.contains(size));
         let second = sizes.filter_map(|size| read(size.into()).filter(|(page_bytes, ..)| *page_bytes == size)).next();
         let newest = first.into_iter().chain(second).max_by_key(|(.., transaction)| *transaction);
+
         let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: Some(0), what: what.to_owned() };
         let (page_bytes, root, pages, _) = newest.ok_or_else(|| damaged("both meta pages are invalid"))?;
         let page_bytes = u64::from(page_bytes);
@@ -165,6 +168,7 @@ impl BoltFile {
             self.file.read_exact_at(&mut page, id * self.page_bytes).map_err(|err| Error::io("read", &self.path, err))?;
             Ok::<_, Error>(Bytes::from(page))
         };
+
         // The header: the page's id (bytes 0 to 7), its kind (8, 9), its number of elements (10, 11) and of overflow pages (12 to 15).
         let page = read(1)?;
         let mut own_id = page.slice(..8);
@@ -173,6 +177,7 @@ impl BoltFile {
         if own_id.get_u64_le() != id {
             return Err(self.damaged(id, "page id mismatch"));
         }
+
         let pages = 1 + u64::from(overflow.get_u32_le());
         let bytes = pages * self.page_bytes;
         let most = if kind.get_u16_le() == LEAF { LEAF_BYTES_MAX } else { BRANCH_BYTES_MAX };

@@ -56,6 +56,7 @@ fn parse(hash: &[u8]) -> Option<(u32, Salt, Digest)> {
 }
 
 fn digest(password: &[u8], cost: u32, salt: Salt) -> Digest {
+    // The slow part: derive a Blowfish state from the salt and the zero-terminated password, in 2^cost rounds.
     let key = [password, &[0]].concat();
     let mut state = Blowfish::bc_init_state();
     state.salted_expand_key(&salt, &key);
@@ -64,6 +65,8 @@ fn digest(password: &[u8], cost: u32, salt: Salt) -> Digest {
         state.bc_expand_key(&salt);
         yield_if_throttled();
     }
+
+    // Encrypt each 8-byte block of `PLAIN` 64 times with that state. A block is passed as two 32-bit halves.
     let mut digest = [0; DIGEST_BYTES];
     let blocks = PLAIN.as_chunks::<8>().0.iter().flat_map(|block| {
         let left = u64::from_be_bytes(*block) >> 32;

@@ -1,4 +1,5 @@
-//! A leaf: up to 64 entries, with packed keys, an array of values, and one bit per entry that says whether it is live.
+//! A leaf of the [B+ tree](super): up to 64 entries, with packed keys and an array of values. One bit per entry says whether the entry is
+//! *live*. The tree counts its live entries; in the store's index, they are the keys that are not deleted.
 
 use super::Weighted;
 use super::keys::Keys;
@@ -50,6 +51,7 @@ impl<V: Weighted> Leaf<V> {
         if self.values.len() == self.values.capacity() {
             self.values.reserve_exact(VALUES_STEP);
         }
+        // Keep the bits below `i`, insert the new bit, and move the other bits up.
         let below = (1u64 << i) - 1;
         self.live = (self.live & below) | u64::from(value.live()) << i | (self.live & !below) << 1;
         self.values.insert(i, value);
@@ -57,6 +59,7 @@ impl<V: Weighted> Leaf<V> {
 
     pub(super) fn remove(&mut self, i: usize) -> V {
         self.keys.remove(i);
+        // Keep the bits below `i`, and move the bits above it down.
         let below = (1u64 << i) - 1;
         self.live = (self.live & below) | (self.live >> 1 & !below);
         let value = self.values.remove(i);
@@ -92,6 +95,7 @@ impl<V: Weighted> Leaf<V> {
             return vec![right];
         }
 
+        // The key gets a leaf of its own: after, between or before the old entries. This also covers a key that fits into neither half.
         let one = Leaf::one(key, value);
         if i == self.len() {
             return vec![one];

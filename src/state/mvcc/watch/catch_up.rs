@@ -119,7 +119,8 @@ pub(super) struct CatchUpResult {
     pub(super) credit: Credit,
 }
 
-/// The events that a step has read for one group of watches, by revision.
+/// The events that a step has read for one group of watches, with one `T` per revision. While the step collects events, `T` is a revision
+/// and its events. Once they are encoded, `T` is a shared [`Batch`].
 pub(super) struct GroupHistory<T> {
     /// The lowest revision that any of the group's watches reads next.
     pub(super) from: i64,

@@ -1,6 +1,8 @@
-//! Reports watches to the [samples](crate::telemetry::sampler) of `quorate top`. A sample measures the load over a period of time.
-//! Creations, events and reads of the history are reported as they happen. The open watches are reported at the end of a sample. Events are
-//! attributed to the first key of their watch's range.
+//! Reports the load of watches to `quorate top`, which measures the load over a period of time, called a
+//! [sample](crate::telemetry::sampler).
+//!
+//! Three kinds of load are reported as they happen: creating a watch, sending events, and reading the history. The open watches are counted
+//! at the end of a sample. Events are attributed to the first key of their watch's range.
 
 use std::ops::Bound;
 use std::sync::Arc;
