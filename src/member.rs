@@ -418,9 +418,11 @@ impl Member {
         self.machine.store()
     }
 
-    /// Whether all peers run a release that writes a client's key in the queue of a lock or an election again, when the client repeats its
-    /// Lock or Campaign call. That write keeps a late deletion, left over from the earlier call, from removing the key. So `client/queue`
-    /// retries a failed deletion only if all peers do this. `None` if no peer has said no, but some have yet to answer a ping.
+    /// Whether all peers rewrite queue keys. `None` if no peer has said no, but some have yet to answer a ping.
+    ///
+    /// A *queue key* holds a client's place in the queue of a lock or an election. When the client repeats its Lock or Campaign call,
+    /// releases from 0.1.7 on write that key again. A late deletion, left over from the earlier call, then spares the key. So
+    /// `client/queue` retries a failed deletion only if all peers rewrite the keys.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);

@@ -14,10 +14,10 @@
 //! servers restart in the meantime. Here a cluster with the one server `a` grows by the clients `b` and `c`:
 //!
 //! ```text
-//! request       the Raft log                the nodes that are promoted
-//! grow b c      b, c are learners           are notified and save the promotion; they remain clients until their next start
-//!                                           restarted as servers: b and c fetch the data
-//!               a, b, c vote, in one change servers; all other nodes learn of them
+//! in the Raft log                   on the nodes b and c
+//! 1. b and c are added as learners  2. they are notified, and save the promotion; they remain clients until their next start
+//!                                   3. they restart as servers, and fetch the data
+//! 4. one change makes both voters   5. they are full servers, and all other nodes learn of them
 //! ```
 //!
 //! A [supervised](super::Node::supervise) node changes its role by itself. With [`Node::start`](super::Node::start) *the host restarts a

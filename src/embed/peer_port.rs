@@ -1,5 +1,8 @@
 //! Serves the requests at a node's peer port: [exchanges](super::exchange), the bootstrap, and operators' commands.
 //!
+//! `serve` first authenticates the sender. It then handles the parts of the request, such as a poll or an operator's command, and responds
+//! with their results and this node's own state. The terms are:
+//!
 //! - *Poll*: the `Present` request that begins an exchange. The sender names itself and its cluster.
 //! - *Seal*: an HMAC that proves knowledge of the token. If the nodes share a token, every message has a seal.
 //! - *Record*: the CAs, removed nodes and other cluster facts that each node stores outside the Raft log.

@@ -3,15 +3,14 @@
 //! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data. Data that is *set aside* has
 //! been moved out of use, but not deleted. The command takes these steps:
 //!
-//! ```text
-//! operator                          nodes
-//! survey, of every known node  -->  each reports its server, the data that it has set aside, and its backups
-//! plan: refuse, or choose one side. If the side has a quorum, one of its servers commits the choice; otherwise:
-//! promise, of nodes with data  -->  each promises to support no other node's recovery for a while
-//! order, to the chosen node    -->  it stops its server, restores the source as a new cluster, and restarts as its server
-//! invitation, to the same node -->  it announces the new cluster; the others set their data aside, and join
-//!                                   its reconciler promotes clients until there are as many servers as before
-//! ```
+//! 1. It *surveys* every known node. Each reports its server, the data that it has set aside, and its backups.
+//! 2. It makes a *plan*: it either refuses, or chooses one side. If that side has a quorum, one of its servers commits the choice, and the
+//!    remaining steps are not needed.
+//! 3. It asks the nodes with data for a *promise* to support no other node's recovery for a while.
+//! 4. It sends the *order* to the chosen node. That node stops its server, restores the source as a new cluster, and restarts as the new
+//!    cluster's server.
+//! 5. It sends an *invitation* to the same node, which announces the new cluster. The other nodes set their data aside, and join. The
+//!    chosen node's reconciler then promotes clients until there are as many servers as before.
 //!
 //! | module | job |
 //! |---|---|

@@ -10,9 +10,12 @@
 //! member b   ..102              103 104          state at 102, log 103 104          b is elected, and sends 104 to a
 //! ```
 //!
-//! The directory is read as the etcd that wrote it would read it. In particular, etcd up to 3.5 takes its member list from the [v2
-//! store](super::v2_store), a legacy tree that it saves in `.snap` files. From 3.6 on, it takes the list from the database. If the result
-//! could still differ from etcd's, the conversion is refused.
+//! There are two steps. [`EtcdDirectory::open`] locks the directory, determines the members, and collects the reasons, if any, to refuse
+//! the conversion. [`EtcdDirectory::convert`] then writes the new member's state and log.
+//!
+//! The result must match the state that etcd itself would load, and the conversion is refused if the two could differ. In particular, etcd
+//! up to 3.5 takes its member list from the [v2 store](super::v2_store), a legacy tree that it saves in `.snap` files. From 3.6 on, it
+//! takes the list from the database.
 //!
 //! The module also decides where a converted member's log goes ([`LogPlace`]), and cleans up after an etcd that was started on quorate's
 //! directory by mistake ([`remove_stray_database`]).
@@ -120,9 +123,9 @@ impl EtcdDirectory {
         }
 
         let RaftState { applied, term, alarms, members, configured, version } = RaftState::read(&path.join(DATABASE))?;
-        // A follower applies entries while it is still saving them, so its database may be ahead of its WAL. `EtcdLog::open` allows that
-        // only if it gets the database's term, and otherwise reports a corrupt WAL. It gets none for a single member, which is never a
-        // follower, nor for a database from before etcd 3.5, which records no term (0).
+        // A follower applies entries while it is still saving them, so its database may be ahead of its WAL. Passing the database's term
+        // to `EtcdLog::open` allows that; with `None`, such a WAL counts as corrupt. Pass `None` for a single member, which is never a
+        // follower, and for a database from before etcd 3.5, which records no term (0).
         let term_if_ahead = Some(term).filter(|term| *term > 0 && members.members.len() > 1);
         let log = EtcdLog::open(&wal, applied, term_if_ahead, alarms)?;
         let (cluster_id, member_id) = log.ids();

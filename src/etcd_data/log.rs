@@ -4,6 +4,9 @@
 //! etcd acknowledges a command once it is in the WAL, but commits its database only ten times a second. After a kill, the last commands
 //! exist only in the WAL.
 //!
+//! [`EtcdLog::open`] scans all files once, verifies their checksums, and notes where the needed entries are. [`EtcdLog::entries`] later
+//! reads and decodes the entries that the database lacks. The format is:
+//!
 //! ```text
 //! file     records, then zeros; the checksum continues in the next file
 //! record   length u64 (its top byte: 0x80 + the padding's length, or 0) | kind, CRC-32C of all data so far, data | padding

@@ -7,13 +7,13 @@
 //! push e, f          queued until a batch completes and its permit is dropped
 //! ```
 //!
-//! While a batch is in flight, the next one must be at least as long, unless it is paced. The reason is that the callers of a completed
-//! batch return one by one. Without the rule, the first caller would take the free slot alone, and the disk would be idle while all other
-//! callers wait for a slot.
+//! A batch in flight takes one of a limited number of *slots*. While one batch is in flight, the next must be at least as long. The reason
+//! is that the callers of a completed batch return one by one. Without the rule, the first caller would take the free slot alone, and the
+//! disk would be idle while all other callers wait for a slot.
 //!
-//! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. Batches beyond the limit
-//! are therefore dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced batches in
-//! flight has its own limit, so a stalled receiver is sent only a few round trips' worth of batches.
+//! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. So there, a batch that has
+//! no slot or is too short is dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced
+//! batches in flight has its own limit, so a stalled receiver is sent only a few round trips' worth of batches.
 //!
 //! # Invariants
 //! - Requests are dispatched in arrival order, each once.

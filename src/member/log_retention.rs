@@ -2,7 +2,7 @@
 //!
 //! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and for continuous backups. In addition, the
 //! last `snapshot-catchup-entries` are retained in case a member is down. The total size has a [limit](retained_bytes_max), and a member
-//! that lags further is sent a snapshot. The limit exceeds the size of the state, so that snapshot is smaller than the log that it
+//! that lags further is sent a snapshot. Because the limit exceeds the size of the state, such a snapshot is smaller than the log that it
 //! replaces. The log is stored in files called *segments*. A damaged segment, and those before it, are never retained.
 //!
 //! A member without peers keeps `snapshot-catchup-entries` too. An operator who copies the files of a running member may get the state
@@ -39,7 +39,7 @@ pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
     scaled(RETAINED_BYTES_MIN) + 2 * background.unblocked_bytes()
 }
 
-/// Purges the log whenever `durable` changes, which is the index of the last entry that the state on disk includes.
+/// Purges the log whenever `durable` changes. `durable` is the index of the last entry that the state on disk includes.
 pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, mut durable: watch::Receiver<u64>) {
     let mut was_damaged = false;
     loop {

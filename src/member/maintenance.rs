@@ -1,6 +1,10 @@
-//! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota. A
-//! further task here makes the background writer, which removes compacted records, check for work after entries are applied.
+//! Bounds storage use. The module has three parts:
 //!
+//! - It enforces the space quota, by raising and disarming the NOSPACE alarm. The [bound on memory](super::memory) acts like the quota.
+//! - It compacts old revisions: on request, on a schedule, or when space runs short.
+//! - After entries are applied, it prompts the background writer, which removes compacted records, to check for work.
+//!
+//! # The NOSPACE alarm
 //! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota.
 //!
 //! | event | result |

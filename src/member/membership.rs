@@ -16,10 +16,11 @@
 //! # Invariants
 //! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. While it waits for its
 //!   promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
-//! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions. First, a removal may make room for a
-//!   pending member: three voters need the same quorum as two, so it can vote at once. Its promotion then takes one more commit after the
-//!   removal. Second, two running pending members are normally promoted without waiting for the log; but while a voter is down, they wait
-//!   until one of them has it.
+//! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions:
+//!   - After a removal, a pending member may no longer raise the quorum: for example, three voters need the same quorum as two. The member
+//!     is then promoted without further waiting, but that takes one more commit after the removal.
+//!   - If two pending members are running, both are normally promoted before they have the log. But while a voter is down, they wait until
+//!     one of them has the log.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.

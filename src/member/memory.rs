@@ -53,8 +53,8 @@ impl StateBound {
             count(ctx);
         }
 
-        // Both tests compare the state and its reserve with the bound, but only `is_full` includes the reclaimable memory. Reclaiming needs
-        // a revision after the compacted one. Until such a revision exists, use `fill`, so that one write can pass and create it.
+        // `is_full` and `fill` both compare the state and its reserve with the bound, but `fill` leaves out the reclaimable keys. Freeing
+        // those keys needs a revision after the compacted one. Until there is one, use `fill`, so that one write can pass and create it.
         let (newest, compacted) = ctx.store().revisions();
         if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
     }

@@ -23,8 +23,8 @@ use crate::net::tls::{self, NodeIdentity, Subject};
 use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Record, Revocation};
 use crate::telemetry::status::unix_ms;
 
-/// A server issues no credentials if its clock differs by more than this from the clocks of all other servers, if there are
-/// at least two.
+/// A server issues no credentials if its clock differs by more than this from the clocks of all other servers. The check applies only if
+/// there are at least two other servers.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
 
 /// Maximum size of the name of credentials, in bytes.

@@ -1,4 +1,7 @@
-//! Informs nodes of their promotion.
+//! Informs client nodes of their promotion to servers.
+//!
+//! A promotion begins in the Raft log, which a client does not follow. So a server sends the node an `Enlist` request with the id of its
+//! new member. The node stores that id, and runs the member once it starts as a server.
 
 use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse, PromotionGrant};
 use crate::embed::cluster::context::NodeContext;

@@ -21,7 +21,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     let client = server.client();
     let own_url = &driver.me.peer_url;
     let mut ticks = tokio::time::interval(INTERVAL);
-    // Only a promoted node starts without a vote. The driver has to be told once when it gets the vote.
+    // Whether this server votes. Only a promoted node starts without a vote. The loop tells the driver when that node becomes a voter.
     let mut votes = driver.promotion.is_none();
     let mut progress = driver.progress();
     loop {

@@ -15,8 +15,8 @@
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
-//! The clients of a large cluster [stretch](crate::embed::cluster::pace) these intervals by a factor, the *slowdown*. They derive it from
-//! the number of nodes that the servers report. A cluster is *large*, and its slowdown `is_sparse`, if it has more than 32 nodes.
+//! A cluster is *large* if it has more than 32 nodes. Its clients [stretch](crate::embed::cluster::pace) these intervals by a factor, the
+//! *slowdown*, which they derive from the number of nodes that the servers report. `Slowdown::is_sparse` tests for a large cluster.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.

@@ -1,4 +1,7 @@
-//! The probes of one server, through a copy of the node's client that is *pinned*: it talks only to that server.
+//! [`ServerProbe`]: the connection through which a node checks one server's availability, latency and status.
+//!
+//! It uses a copy of the node's client that is *pinned*: the copy talks only to that server. The first probe connects and logs in, and
+//! later probes share that connection. If the connection is lost, the next probe opens a new one.
 //!
 //! # Invariants
 //! - Connecting and logging in continue when a probe gives up, because on a busy machine they take longer than the probe timeout.

@@ -1,12 +1,12 @@
 //! Probes the servers' client ports, and derives the node's [`Availability`] and the servers' latencies.
 //!
 //! Here *the client* is the node's handle to the store, which its *host* (the embedding program) uses. A node without a server is a *client
-//! node*. The first kind of read below is a *probe*, and the second a *measurement*.
+//! node*. One loop makes two kinds of reads:
 //!
-//! ```text
-//! every 0.5 s   a linearizable read of one server; of the others, too, if it fails or takes long    -> Tracker -> host, metrics, client
-//! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
-//! ```
+//! - A *probe*, every 0.5 s, is a linearizable read of one server. If that read fails or takes long, the other servers are read too. The
+//!   `Tracker` turns the outcomes into the availability, which goes to the host, the metrics and the client.
+//! - A *measurement*, every 2 s, is a serializable read of every server. The `ServerTable` collects the latencies for the health report,
+//!   the metrics and the log.
 //!
 //! The client nodes of a large cluster [stretch](crate::embed::cluster::pace) both intervals by a *slowdown* while the store is healthy.
 //!

@@ -1,5 +1,6 @@
-//! The reconciler: from the desired and the observed state to the next step, or to the reason that there is none. Pure logic, with the
-//! time as an argument.
+//! The reconciler keeps the desired number of healthy servers. It compares the desired state with the observed state, and plans the next
+//! step, such as replacing a dead server, or reports why there is none. The caller takes the step, and passes its outcome back. This is
+//! pure logic, with the time as an argument.
 //!
 //! - *Server*: a node that runs a member. Any other node is a *client*.
 //! - *Silent* server: one not heard from recently.
@@ -16,8 +17,8 @@
 //! |---|---|
 //! | no quorum | none |
 //! | a promotion is in progress | inform the promoted nodes |
-//! | a server is not eligible, and the others that are fit are as many as desired, and at least three | remove it |
-//! | the voters are odd in number, and a client runs on the machine of a silent one | promote it in that server's place, after a second |
+//! | a server is not eligible, and enough other servers are fit: the desired number, and at least three | remove it |
+//! | the number of voters is odd, and a client runs on a silent voter's machine | promote the client in that voter's place, after 1 s |
 //! | there are more servers than desired, and one has been silent for `replace_after` or has a replacement on its machine | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
 //! | servers have been missing for `replace_after`, or since a recovery | promote the best clients, up to the next odd number |

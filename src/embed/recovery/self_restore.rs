@@ -7,12 +7,14 @@
 //! - *Offer* a staged cluster: pass it to the bootstrap's driver, which proposes it.
 //! - *Doubt*: a reason to wait. One node's reported doubt holds up the bootstrap on all nodes.
 //!
-//! ```text
-//! each listed node   surveys the store, and reports its finding to the others
-//! one of them        stages a restored cluster in its directory, as for a recovery; see `bootstrap::restoration` for the choice
-//!                    proposes that cluster in the bootstrap, with the staged node as its only founder
-//! once it is chosen  the others are its clients; the builder moves the staged node into place, and promotes some of them
-//! ```
+//! The steps are:
+//!
+//! 1. Each listed node surveys the store, and reports its finding to the others.
+//! 2. One of them becomes the builder; see `bootstrap::restoration` for the choice. It stages a cluster, as for a recovery. The staged
+//!    directory also holds a new node id for the founder.
+//! 3. The builder proposes that cluster in the bootstrap, with the new node id as the only founder.
+//! 4. Once the bootstrap has chosen the cluster, the other nodes are its clients. The builder moves the staged directory into place, and
+//!    promotes some of those clients.
 //!
 //! The restore runs before the bootstrap's decision, so no node is bound to a cluster during the slow part. If the builder dies, another
 //! takes over. If a node of the old cluster returns, all join that cluster, and the work is discarded.

@@ -1,17 +1,18 @@
-//! The background writer's loop. Each turn runs one short round of each task, so that the thread can switch tasks or stop within
-//! milliseconds: it compacts, writes, and frees space.
+//! The background writer's loop, which writes the applied state to disk and frees space there.
 //!
-//! The loop works on the member's [current](crate::state::mvcc::Current) store. After a snapshot has replaced that store, the next turn
-//! switches to the new one and drops all unwritten changes of the old one.
-//!
-//! Space is freed in stages:
+//! One iteration of the loop is a *turn*. A turn runs one short round of each task below, in this order, so that the thread can switch
+//! tasks or stop within milliseconds. A *record* is one version of a key, and records are stored in *blocks*.
 //!
 //! | task | effect |
 //! |---|---|
-//! | compact | marks the records (versions of keys) that a compaction removes as *dead*, in memory; the next write stores the marks |
+//! | compact | finds the records that a compaction removes, and marks them as *dead* in memory |
+//! | write | stores the applied changes and those marks, if a write is due; syncs them if a sync is due |
 //! | collect | repacks the live records of blocks that are mostly dead |
 //! | reclaim | returns the space of deleted values, such as those blocks, to the file system |
 //! | rewrite | copies the whole database into new files, on request or when it has grown too wasteful |
+//!
+//! The loop works on the member's [current](crate::state::mvcc::Current) store. After a snapshot has replaced that store, the next turn
+//! switches to the new one and drops all unwritten changes of the old one.
 //!
 //! # Compaction
 //! A compaction is done in rounds of at most about [`ROUND_TIME`]. The dead-record marks of each round are written before the next round,

@@ -1,11 +1,12 @@
 //! Judges a leader by the outcome of requests, whatever the cause of their failure. This module performs no I/O and reads no clock.
 //!
-//! Requests count as failing when none is answered for a while although some are waiting. The fault may lie not with the leader, but with
-//! the member itself or with all members alike. Leadership must not go back and forth in that case, so a member remembers the leaders under
-//! which its requests have failed.
+//! A member's requests count as failing when some are waiting, and none is answered for a while ([`FailureDetector`]). The member reports
+//! that, and the leader may then hand over.
 //!
-//! A remembered leader is assumed to fail that member again. So if a handover does not help, the next follows after 10 s, at the default
-//! election timeout. The delay then doubles each time, up to 11 minutes.
+//! But the fault may lie with the member itself, or with all members alike, and the leadership must not go back and forth in that case. So
+//! the member remembers the leaders under which its requests have failed ([`Suspects`]). A remembered leader is assumed to fail that member
+//! again. If a handover does not help, the next one therefore follows only after 10 s, at the default election timeout. The delay then
+//! doubles each time, up to 11 minutes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

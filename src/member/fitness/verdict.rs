@@ -4,6 +4,9 @@
 //! without a problem is *fit*. A leader *serves* a voter that it reaches, unless that voter reports that its requests fail or that entries
 //! do not arrive.
 //!
+//! [`LeaderView::verdict`] checks these reasons to stop leading, in order: the leader was removed, has no quorum, cannot commit, is unfit,
+//! or serves fewer voters than a follower would.
+//!
 //! A leader hands over only to a follower (the *transferee*) that is fit and reaches a quorum of fit voters. Leadership therefore does not
 //! flap when all members are equally slow or full. The exception is a leader that must not lead at all, such as a corrupt or stopping one:
 //! it hands over to any follower that may lead.
