@@ -3,14 +3,7 @@
 //! - The state has yet to apply a log entry that is damaged.
 //! - The state fills the disk with data that the other members have already freed.
 //!
-//! ```text
-//! damaged                 hand over leadership -> trial -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
-//! full, nothing to free   trial -> remove the old state -> fetch, build, verify -> replay the log
-//! halted, no peer helps   step down -> reload the state from its own files -> replay the log
-//! ```
-//!
-//! A *trial* reads the source's whole state without storing it, to prove that the source can supply it. The log and the vote are never
-//! touched, so the member counts towards the quorum throughout. `raft/machine/gate.rs` describes the switch. A state may be:
+//! Before and during its replacement, a state may be:
 //!
 //! | term | meaning |
 //! |---|---|
@@ -18,6 +11,16 @@
 //! | halted | paused and unusable: it holds a part of an entry, or its files were removed (*discarded*) |
 //! | blocked | unable to continue from the log: halted, or it needs a damaged entry |
 //! | stuck | it occupies space that it cannot free: blocked but not discarded, or on a full disk with nothing left to free |
+//!
+//! The steps depend on the case. A *trial* reads the source's whole state without storing it, to prove that the source can supply it.
+//!
+//! ```text
+//! damaged                 hand over leadership -> trial -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
+//! full, nothing to free   trial -> remove the old state -> fetch, build, verify -> replay the log
+//! halted, no peer helps   step down -> reload the state from its own files -> replay the log
+//! ```
+//!
+//! The log and the vote are never touched, so the member counts towards the quorum throughout. `raft/machine/gate.rs` describes the switch.
 //!
 //! # Invariants
 //! - A damaged state that still applies entries stays until its replacement is verified, and serves all that it can read. Its clients are

@@ -1,5 +1,7 @@
 //! Reads all stored data from the disk at intervals, to find damage while the peers still have an intact copy.
 //!
+//! One *pass* verifies the small files, then the state, and then the log. It reads the state and the log at a limited rate.
+//!
 //! | damaged | response |
 //! |---|---|
 //! | a value | the damage is recorded, and the state is [replaced](super::repair) |
@@ -7,9 +9,10 @@
 //! | a segment of the log | it is purged as soon as the state includes its entries |
 //! | `identity`, or another small file | it is written again |
 //!
-//! A pass that finds nothing also clears the record of earlier damage, because a compaction may have removed the damaged data. While such a
-//! record exists, a pass reads the values through the page cache too, because a value may be damaged there and intact on the disk. A pass
-//! verifies only checksums, so it never clears the record of an inconsistency in the history's structure.
+//! The store keeps a record of the damage that was found in it. While there is such a record, a pass reads the values through the page
+//! cache too, because a value may be damaged there and intact on the disk. A pass that finds nothing clears the record, because a
+//! compaction may have removed the damaged data. The exception is a recorded inconsistency in the history's structure: a pass verifies only
+//! checksums, so it never clears that.
 //!
 //! While the state is known to be damaged, the next pass begins after at most ten minutes, and skips the log unless it finds the state
 //! intact.

@@ -4,14 +4,17 @@
 //! earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
 //! timeline, whose `parent` is a point on the current one.
 //!
-//! A timeline also describes all its earlier timelines, in two lists. `predecessors` has, for each earlier timeline, the last point that
-//! the present one contains or replaces. Each [`Fork`] in `forks` says where the present timeline has left an earlier one, and whether it
-//! replaces that earlier one.
+//! A timeline also describes all its earlier timelines, in two lists:
+//! - `predecessors` has one point for each earlier timeline: the last point that the present timeline contains or replaces.
+//! - `forks` has one [`Fork`] for each: where the present timeline has left the earlier one, and whether it takes that one's place.
+//!
+//! To name the timeline, a member catches up with the log, asks its peers for their timelines, merges their lists into its own, and
+//! proposes the result with an id.
 //!
 //! # Invariants
 //! - A backup never fails because the timeline has no id: a backup may be needed most when the cluster cannot commit an id.
 //! - No id is proposed while a member is seen to run an earlier release, which would ignore the command. A silent member is not waited for.
-//! - An id that a peer has is adopted, not replaced.
+//! - If a peer's timeline already has an id, this member adopts that id instead of proposing a new one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,7 +43,8 @@ impl Member {
         voter_urls(&self.membership.latest())
     }
 
-    /// Commits an id and the voters' URLs for the timeline, if it lacks either and the cluster is able to.
+    /// Commits the timeline's id and its voters' URLs, if either is missing. Does nothing if this member knows no leader, is a learner, or
+    /// has a full disk.
     pub async fn name_timeline(&self) {
         let can_commit = self.leadership.has_leader() && !self.leadership.is_learner() && !self.fitness.is_disk_full();
         let own = self.timeline();

@@ -81,6 +81,8 @@ impl Member {
         self.store().keys_in(&KeyRange::new(&request.key, &request.range_end))
     }
 
+    /// Refuses a write if deleting `keys` keys would exceed the ceiling. The keys are counted only if the store has reached its bound on
+    /// memory (`is_full`).
     fn check_deleted_keys(&self, keys: impl FnOnce() -> usize) -> Result<()> {
         let memory = &self.options.budget.memory;
         if memory.ceiling.as_ref().is_none_or(|ceiling| !ceiling.is_full()) {

@@ -63,6 +63,7 @@ impl Resolver {
         let (lookup, old) = {
             let mut hosts = lock(&self.hosts);
             let host = hosts.entry(name.to_owned()).or_insert_with(|| self.start_lookup(name, None));
+            // Start a new lookup, unless the latest one is still running or has only just ended.
             if host.ended.is_some_and(|ended| ended.elapsed() >= LOOKUP_PAUSE) {
                 *host = self.start_lookup(name, host.found.take());
             }
@@ -71,6 +72,8 @@ impl Resolver {
                 old => (host.newest.clone(), old),
             }
         };
+
+        // There are no recent addresses, so wait for the latest lookup. If it fails, fall back on the `old` addresses, if there are any.
         lookup.await.or_else(|why| old.map(|(addresses, _)| addresses).ok_or(why)).map_err(io::Error::other)
     }
 

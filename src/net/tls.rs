@@ -193,6 +193,8 @@ impl Tls {
 
         let serves_clients = config.client_listeners().any(Url::is_tls);
         let serves_peers = config.listen_peer_urls.iter().any(Url::is_tls);
+        // Warn of settings that have no effect. Each row has a plane's name, whether it has a TLS listener, its settings, and its first
+        // listener without TLS.
         for (plane, serves, files, plain) in [
             ("client", serves_clients, clients, config.client_listeners().find(|url| !url.is_tls())),
             ("peer", serves_peers, peers, config.listen_peer_urls.iter().find(|url| !url.is_tls())),

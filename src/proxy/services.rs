@@ -1,13 +1,19 @@
-//! The gRPC methods of a proxy. Requests that contain keys are decoded, because the mirror and the namespace need the keys. In an embedded
-//! cluster, Lock, Campaign and Observe wait here, so that they survive the failure of a server. All other requests are forwarded unchanged.
+//! The gRPC methods of a proxy, and how each is served or forwarded to the store.
 //!
-//! Serializable reads may be served by the proxy's *mirror*, a local copy of some prefixes, or by a lagging server. The proxy tracks two
-//! revisions to keep these reads from going back in time:
+//! A proxy may have a *mirror*, a local copy of some prefixes, and a *namespace*, a prefix that it adds to all keys. Both need the keys, so
+//! requests that contain keys are decoded. In an embedded cluster, Lock, Campaign and Observe wait here, so that they survive the failure
+//! of a server. All other requests are forwarded unchanged.
+//!
+//! Serializable reads may be served by the mirror, or by a lagging server. The proxy tracks two revisions to keep these reads from going
+//! back in time:
 //! - `written` is the revision of the last write through this proxy.
 //! - `shown` is the highest revision that a read of mirrored keys has returned.
 //!
-//! Neither applies while the store is *lost*, that is, while the node's probes find it unreachable. A `grpc-proxy` has no such probes, so
-//! it never counts the store as lost.
+//! If the mirror's answer is too old, the read goes to a server. If the server's answer is too old, the read is repeated as a linearizable
+//! one. With the setting `orders_reads`, every forwarded read is linearizable from the start.
+//!
+//! Neither revision applies while the store is *lost*, that is, while the node's probes find it unreachable. A `grpc-proxy` has no such
+//! probes, so it never counts the store as lost.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

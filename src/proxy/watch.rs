@@ -1,9 +1,11 @@
 //! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store. The mirror is the
 //! proxy's local copy of some prefixes, and a watch that starts there is called *local*.
 //!
+//! One loop serves each stream. It reads the caller's requests, creates and cancels the watchers, and turns their messages into responses.
+//!
 //! # Invariants
-//! - Create requests are answered in order, because clients rely on the order to match responses to requests. They are forwarded
-//!   concurrently; any other request waits for the creations before it.
+//! - Create requests are forwarded concurrently, but answered in order, because clients rely on the order to match responses to requests.
+//!   Any other request waits until all earlier create requests are answered.
 //! - A [progress] response for the stream is sent after all events up to its revision, and before any later event.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -307,7 +307,7 @@ impl StateMachine {
             return Err(Error::behind());
         }
         let store = self.store();
-        // Two pins keep compactions from removing what the snapshot reads: `floor` for the history, and `pin(0)` for the newest revision.
+        // Two pins keep compactions from removing the snapshot's data: `floor` for the history, and `pin(0)` for the newest revision.
         let PinnedHistory { pin: floor, compacted, .. } = store.pin_history();
         let position = self.applied();
         let metas = self.metas();

@@ -135,9 +135,11 @@ impl Timeline {
     /// Applies a change in the entry at `index` of `term`, at which the store has `revision`. Returns the metadata to store, if any.
     pub(super) fn apply(&mut self, change: &TimelineChange, revision: i64, term: u64, index: u64) -> Option<StoredChange> {
         *self = match change.change.as_ref()? {
-            // The first name wins. A name with another parent is ignored, because it was proposed for the previous timeline. A member that
-            // knows no parent accepts any: it may have missed the parent while it ran an earlier release. Keep this timeline's forks and
-            // `first_revision` (the revision at which a restore created the cluster), because a name from release 0.1.4 lacks them.
+            // `named` is the whole timeline with its new id, as the proposing member saw it. The first such command wins.
+            // - If `named` has another parent, it is ignored, because it was proposed for the previous timeline.
+            // - A member that knows no parent accepts any: it may have missed the parent while it ran an earlier release.
+            // - This timeline's forks and `first_revision` (the revision at which a restore created the cluster) are kept, because a
+            //   command from release 0.1.4 lacks them.
             Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => {
                 Timeline { first_revision: named.first_revision.max(self.first_revision), ..named.clone() }.with_forks(&self.forks)
             }

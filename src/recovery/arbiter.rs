@@ -1,6 +1,9 @@
-//! Tracks one server, running or stopped. The arbiter updates the server's [verdicts](super::verdicts) from its log and from its
-//! *meetings*, in which it exchanges profiles with another server, and stores them beside its data. It also gathers the facts for the
-//! [lifecycle](super::lifecycle), which decides whether the server may start.
+//! Finds out, for one running or stopped server, whether another cluster has replaced its cluster or has diverged from it.
+//!
+//! In a *meeting*, two servers exchange *profiles*, which describe their clusters and logs. Each server then reaches a
+//! [*verdict*](super::verdicts) on the other's cluster. The arbiter updates its server's verdicts from these meetings and from the server's
+//! log, and stores the verdicts beside the server's data. It also gathers the facts for the [lifecycle](super::lifecycle), which decides
+//! whether the server may start.
 //!
 //! A *successor* is a cluster that was restored or recovered to replace another, its *predecessor*. The successor's log summary records
 //! that *claim* in a *fork*. A restored cluster is *unconfirmed* until it has had a leader.

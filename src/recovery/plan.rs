@@ -361,7 +361,8 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
     Err(Refusal::Name(format!("{problem}; these can be kept: {}", usable.join(", "))))
 }
 
-/// Describes the writes that may be missing from every side: after a gap in a shipped log, or of a cluster that has left no data.
+/// Describes the writes that may be missing from every side: the writes after a gap in a backup's log, and the writes of a cluster that has
+/// left no data.
 fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
     let mut gaps: Vec<String> = candidates.iter().map(|copy| copy.source.gap.clone()).filter(|gap| !gap.is_empty()).collect();
 
@@ -369,6 +370,7 @@ fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
     let is_continued = |id: u64| {
         candidates.iter().any(|copy| copy.log_summary.cluster_id == id || copy.log_summary.forks.iter().any(|fork| fork.cluster_id == id))
     };
+    // A participant's cluster is lost if no candidate continues it, unless it is known to have had no write.
     let mut lost: Vec<u64> =
         participants.iter().map(|participant| participant.cluster_id).filter(|id| *id != 0 && !is_continued(*id)).collect();
     lost.dedup();
@@ -388,6 +390,8 @@ impl Plan {
             |side: &Side| confirmed.sides.iter().any(|known| known.head.log_summary.cluster_id == side.head.log_summary.cluster_id);
         let has_no_new_side = self.sides.len() <= confirmed.sides.len() && self.sides.iter().all(is_known);
 
+        // A cluster that stays in place only has to be the confirmed one. A rebuild must have been confirmed as a rebuild, from the same
+        // participant and timeline, and its source must have all writes of the confirmed source.
         let [now_kept, kept_before] = [now, before].map(|choice| &choice.side.head.log_summary);
         let keeps_as_much = match now.action {
             Action::None | Action::Keep => now_kept.cluster_id == kept_before.cluster_id,

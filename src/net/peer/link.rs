@@ -370,10 +370,13 @@ impl Link {
 
     // ---- Streams
 
-    /// Checks that the sender of a hello is the member's only process. Each process picks a random session id, so an existing control
-    /// stream with another id than the hello's leads to another process of the member. This function calls that other process. If it
-    /// responds, two processes run on copies of one data directory. If its stream ends, the member has simply restarted. Silence proves
-    /// neither.
+    /// Checks that the sender of a *hello*, the first message on a new stream, is the member's only process.
+    ///
+    /// Each process picks a random session id. If an existing control stream has a different session id than the hello, that stream leads
+    /// to another process of the member, and this function calls that process:
+    /// - If it responds, two processes run on copies of one data directory.
+    /// - If its stream ends, the member has simply restarted.
+    /// - Silence proves neither.
     ///
     /// # Errors
     /// `FailedPrecondition` if the sender runs on a copied directory; `Unavailable` while neither that nor a restart is proven.
@@ -423,6 +426,7 @@ impl Link {
             !has_restarted && !is_replaced
         });
         state.streams.push(stream.clone());
+        // The member is reachable over a stream, so end any fallback to unary calls, and clear the signs of its loss.
         (state.unary, state.is_suspect, state.lost, state.failed) = (None, false, None, None);
         if !is_outbound {
             state.accepted = Some(Instant::now());
@@ -466,10 +470,11 @@ impl Link {
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Handles a one-way firewall, which blocks the streams that one side has dialed. `is_outbound` selects the suspect streams: those that
-    /// this member has dialed, or those that it has accepted. Replaces the suspects if they are all *quiet* (they have received nothing
-    /// recently) while one of the other streams is not. `overdue` is the time by which a ping is late. Nothing is replaced until `overdue`
-    /// exceeds two round trips, because a retransmission may take that long.
+    /// Handles a one-way firewall, which blocks the streams that one side has dialed. The *suspects* are the streams that this member has
+    /// dialed if `is_outbound` is set, and otherwise the streams that it has accepted. They are replaced if all of this holds:
+    /// - `overdue`, the time by which a ping is late, exceeds two round trips. A retransmission may take that long.
+    /// - All suspects are *quiet*: they have received nothing recently.
+    /// - A stream that was dialed in the other direction is not quiet.
     fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);

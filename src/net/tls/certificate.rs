@@ -43,6 +43,8 @@ pub(super) fn names_issuer(der: &[u8], authority: &[u8]) -> bool {
     parse(der).zip(parse(authority)).is_some_and(|(certificate, authority)| certificate.issuer().as_raw() == authority.subject().as_raw())
 }
 
+/// Decodes the value of a name's attribute; `None` if it is malformed, or not of a supported string type. A `T61String` is read as UTF-8 if
+/// possible, and otherwise as Latin-1.
 fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     let bytes = attribute.as_slice();

@@ -14,13 +14,15 @@ pub(super) fn is_mailbox(address: &str) -> bool {
 /// Whether the bytes are an IP address, followed by a mask without gaps.
 pub(super) fn is_network(bytes: &[u8]) -> bool {
     let (_, mask) = bytes.split_at(bytes.len() / 2);
+    // A mask without gaps is a run of ones, followed only by zeros. Address and mask have 4 bytes each for IPv4, and 16 for IPv6.
     let mut bits = mask.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
     matches!(bytes.len(), 8 | 32) && bits.by_ref().skip_while(|bit| *bit == 1).all(|bit| bit == 0)
 }
 
 /// Whether a text is a URI or a relative reference.
 pub(super) fn is_uri(uri: &str) -> bool {
-    // The URI without its query and its fragment.
+    // Split `scheme://authority/path?query#fragment`, in which every part is optional. `hierarchy` is the URI without its query and its
+    // fragment. A colon that follows a slash does not end a scheme.
     let hierarchy = uri.split(['?', '#']).next().unwrap_or_default();
     let (scheme, rest) = match hierarchy.split_once(':') {
         Some((scheme, rest)) if !scheme.contains('/') => (Some(scheme), rest),
@@ -28,14 +30,18 @@ pub(super) fn is_uri(uri: &str) -> bool {
     };
     let is_scheme = |scheme: &str| scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && has_only(scheme, b"+-.");
     let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
-    // As in Go, escapes are checked neither in the query nor in an opaque part, such as that of a URN.
+
+    // Each `%` must be followed by two hexadecimal digits. As in Go, that is checked neither in the query nor in an opaque part, such as
+    // that of a URN.
     let is_opaque = scheme.is_some() && !rest.starts_with('/');
     let checked_parts = [if is_opaque { "" } else { rest }, uri.split_once('#').map_or("", |(_, fragment)| fragment)];
     let mut escapes = checked_parts.into_iter().flat_map(|part| part.split('%').skip(1));
     let has_valid_escapes = escapes.all(|rest| rest.get(..2).is_some_and(|hex| hex.bytes().all(|it| it.is_ascii_hexdigit())));
+
     has_valid_escapes && !uri.contains(|c: char| c.is_ascii_control()) && scheme.is_none_or(is_scheme) && authority.is_none_or(is_authority)
 }
 
+/// Whether a text is the `user@host:port` part of a URI. The user and the port are optional.
 fn is_authority(authority: &str) -> bool {
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (host, port) = match address.rsplit_once(':') {

@@ -43,8 +43,9 @@ fn commands_of(entry: &RaftEntry) -> &[Command] {
 impl StateMachine {
     /// Takes a committed entry from Raft, and applies it. Adds the operations that have run on this thread to `inline_ops`.
     ///
-    /// The state does not *follow Raft* while it is paused for a repair (which is unrelated to the pauses between steps), or is behind or
-    /// ahead of Raft after one. The entry then *passes* without effect for now, and the outcomes of its commands are reported as unknown.
+    /// The entry is applied only if the state *follows Raft*. It does not while a repair has paused it, which is unrelated to the pauses
+    /// between steps. Nor does it while a repair has left it behind or ahead of Raft. The entry then *passes* without effect for now, and
+    /// the outcomes of its commands are reported as unknown.
     pub(super) async fn receive(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool, inline_ops: &mut usize) -> Result<Vec<Outcome>> {
         if self.follows_raft() {
             // `applied` is `None` if the entry was not attempted after all.
@@ -73,8 +74,8 @@ impl StateMachine {
         Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
     }
 
-    /// Applies an entry that has passed while the state was paused. Does nothing unless the entry directly follows the last applied one, or
-    /// if the state is *halted*: unusable until it is replaced.
+    /// Applies an entry that has passed while the state was paused. Does nothing if the state is *halted* (unusable until it is replaced),
+    /// or if the entry does not directly follow the last applied one.
     ///
     /// # Errors
     /// A fault that stops the member.

@@ -23,7 +23,7 @@ use crate::raft::TypeConfig;
 const WINDOW_BYTES: usize = 8 << 20;
 const WINDOW_APPENDS: usize = 256;
 
-/// Sends each request with `send`, and yields the replies.
+/// Sends each request with `send`, and yields the replies. `keeps_order` says that the requests go over a peer stream.
 pub(super) fn pipeline<T>(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     keeps_order: bool,
@@ -34,6 +34,7 @@ pub(super) fn pipeline<T>(
     let mut in_flight = VecDeque::new();
     let mut bytes = 0;
     stream::poll_fn(move |cx| {
+        // Send as many requests as the window allows.
         while bytes < WINDOW_BYTES
             && in_flight.len() < appends_max
             && let Poll::Ready(Some(request)) = requests.poll_next_unpin(cx)
@@ -43,10 +44,14 @@ pub(super) fn pipeline<T>(
             bytes += len;
             in_flight.push_back((send(request), len));
         }
+
+        // Wait for the reply to the oldest append.
         let Some((reply, len)) = in_flight.front_mut() else { return if requests.is_done() { Poll::Ready(None) } else { Poll::Pending } };
         let reply = ready!(reply.poll_unpin(cx));
         bytes -= *len;
         in_flight.pop_front();
+
+        // The first append has been answered, so the window may open.
         if keeps_order {
             appends_max = WINDOW_APPENDS;
         }

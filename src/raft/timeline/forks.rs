@@ -2,7 +2,8 @@
 //! continues or replaces, one fork for each.
 //!
 //! A fork says how much of an earlier timeline the later one contains, and whether the later one claims it.
-//! - A timeline *claims* another if it is meant to replace it and take over its servers.
+//! - A timeline *claims* another if it is meant to replace it and take over its servers. The fork's *consent* says which further writes
+//!   of the claimed timeline an operator has agreed to lose: none, its last writes before a disaster (`LostSuffix`), or all.
 //! - An *ancestor* is a timeline whose state the later one began with. The *parent* is the most recent ancestor.
 //! - A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing.
 //! - A *family* is a cluster and those that it claims. Servers and backups of different families never affect each other.
@@ -10,8 +11,10 @@
 //! # Example
 //! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its
 //! servers restore themselves as C. An operator then tries a backup of C on a spare machine, without `--rejoin`, which creates D. Each
-//! restore adds a fork from its parent in front of the parent's own forks. The table gives each fork's position and `ForkKind`. The *stated
-//! family* is the part of the family that an operator has vouched for:
+//! restore adds a fork from its parent in front of the parent's own forks.
+//!
+//! The table gives each fork's position and `ForkKind`: `Restore` for an operator's claim, `Automatic` for a claim without an operator, and
+//! `Copy` for no claim. The *stated family* is the part of the family that an operator has vouched for.
 //!
 //! ```text
 //! cluster   forks, newest first                                      family    stated family

@@ -1,5 +1,9 @@
 //! The leader's side: sends a snapshot to a member and requests its installation.
 //!
+//! 1. Check that the member is up, and accepts snapshots.
+//! 2. Send the chunks, several at a time. After a failure, resend those that the member has not acknowledged.
+//! 3. Repeat the install request until the member reports the outcome.
+//!
 //! A transfer is abandoned after [`STALL_TIMEOUT`] without progress, or when the entries that follow the snapshot have to be purged from
 //! the log. openraft then starts a new transfer with a new snapshot.
 //!
