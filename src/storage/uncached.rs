@@ -44,6 +44,7 @@ pub(super) fn read_all(path: &Path) -> Result<Bytes> {
 }
 
 fn read_blocks(path: &Path, offset: u64, len: usize, is_direct: bool) -> io::Result<Bytes> {
+    // Widen the range to whole blocks: `padded` bytes from `start`. The first `skipped` of them precede `offset`, and are cut off again.
     let skipped = (offset % BLOCK as u64) as usize;
     let start = offset - skipped as u64;
     let padded = (skipped + len).next_multiple_of(BLOCK);

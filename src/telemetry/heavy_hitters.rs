@@ -1,7 +1,8 @@
 //! A table of bounded size that finds the heaviest of any number of keys: a weighted form of the Misra-Gries summary.
 //!
-//! When the table is full, its lighter half is evicted. The key of a new row may have been evicted before, so the row starts with the
-//! highest weight that was evicted so far. A heavy key therefore gets its row even if it comes last, or in many small parts.
+//! The caller adds *weights*, such as bytes, to keys, and each key's *row* holds their sum. When the table is full, the lighter half of the
+//! rows is evicted. The key of a new row may have been evicted before, so the row starts with the highest weight that was evicted so far. A
+//! heavy key therefore ends up with a row even if its weight is added last, or in many small parts.
 //!
 //! # Invariants
 //! - A key without a row has a total weight of at most [`HeavyHitters::evicted_weight`].

@@ -33,6 +33,8 @@ pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 /// Returns the checksum of two concatenated messages, from their checksums and the length of the second.
 pub(crate) fn crc32c_combine(first: u32, second: u32, second_len: usize) -> u32 {
     // `crc_fast::checksum_combine` builds its matrices at each call, which takes longer than reading the message.
+    //
+    // Move `first` past `second_len` bytes, with one factor from `SHIFTS` for each set bit of that length.
     let mut shifted = first;
     let mut bits = second_len;
     while bits != 0 {

@@ -22,6 +22,8 @@ where
         let script = fs::read_to_string(&path).unwrap();
         let mut run = new(name.clone());
         let mut out = String::new();
+        // `out` is the script with each command's actual output in place of its expected output. `skipping` is set within the expected
+        // output, whose lines are not copied.
         let mut skipping = false;
         for line in script.lines() {
             if let Some(command) = line.strip_prefix("> ") {

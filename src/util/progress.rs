@@ -20,8 +20,8 @@ impl Progress {
         self.0.bytes.load(Ordering::Relaxed)
     }
 
-    /// The number of responses from the backup store so far, and of a restore's steps of compaction. It shows that a slow operation is
-    /// still alive, even while no bytes are counted.
+    /// The number of signs of life so far. Each response from the backup store counts as one, and so does each compaction step of a
+    /// restore. The number shows that a slow operation still advances, even while no bytes are counted.
     pub(crate) fn responses(&self) -> u64 {
         self.0.responses.load(Ordering::Relaxed)
     }

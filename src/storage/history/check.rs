@@ -31,13 +31,15 @@ impl History {
         let mut last: Option<Revision> = None;
         let mut digests: Vec<u64> = writer.metas.iter().map(|(key, crc)| block::digest_of(&Key::Meta(key).encode(), *crc)).collect();
 
-        // A record that was marked dead while in the tail was `subtracted` from the live counters at once. It may since have reached a
-        // block whose bitmap lacks the mark. The `uncounted_` sums cover such records, which are live in the blocks but not in the
-        // counters.
+        // `subtracted` holds the records that were marked dead while in the tail, and so were subtracted from `live_records` and
+        // `live_bytes` at once. Such a record may since have reached a block whose bitmap lacks the mark. It is then live in its block but
+        // not in those counters, and the `uncounted_` sums make up the difference.
         let (_, _, dead) = lock(&self.tail).check();
         let subtracted: BTreeSet<Revision> = dead.iter().filter(|dead| dead.was_in_tail).map(|dead| dead.rev).collect();
         let mut uncounted_records = 0;
         let mut uncounted_bytes = 0;
+
+        // Recompute each slot, and the totals, from the blocks themselves.
         for (first, meta) in &slots {
             let block = self.fetch(*first, meta, false).expect("the block can be read").expect("no other writer moves blocks");
             digests.extend([block::digest_of(&Key::Block(*first).encode(), meta.crc), block::dead_digest(*first, meta.dead)]);
@@ -69,6 +71,8 @@ impl History {
         assert_eq!(totals, writer.totals, "stored values, and the totals in the manifest");
         let sparse: BTreeSet<Revision> = slots.iter().filter(|(_, meta)| meta.is_sparse()).map(|(first, _)| *first).collect();
         assert_eq!(sparse, writer.sparse, "blocks that await collection");
+
+        // The tail follows the blocks, and the live counters cover both.
         let tail = lock(&self.tail);
         let (live, live_bytes, _) = tail.check();
         let first_of_tail = tail.range(Revision::default(), next_revision(tail.last()), 1).first().map(|(rev, _)| *rev);
@@ -76,6 +80,7 @@ impl History {
         assert!(first_of_tail.is_none_or(|first| last < Some(first)), "the tail begins at {first_of_tail:?}, the blocks end at {last:?}");
         assert_eq!(self.live_records.load(Ordering::Relaxed), totals.records + live - uncounted_records, "live records");
         assert_eq!(self.live_bytes.load(Ordering::Relaxed), totals.live_bytes + live_bytes - uncounted_bytes, "live bytes");
+
         let unsynced = lock(&self.unsynced);
         let sequences: Vec<u64> = unsynced.batches.iter().map(|pending| pending.sequence).collect();
         assert_eq!(sequences, (unsynced.synced + 1..=writer.sequence).collect::<Vec<_>>(), "batches that are not synced");

@@ -145,7 +145,8 @@ impl DamagedHistory {
 
     fn read_block(&mut self, first: Revision, value: &Bytes, newest: i64, visit: &mut dyn FnMut(Salvaged) -> Result<()>) -> Result<()> {
         // Bit `i` of `dead` is set if the block's record `i` is dead. If the bitmap is missing or damaged, all records count as live.
-        // If some were dead, `read` then finds fewer than the manifest counts, and reports the losses as unlocated.
+        // If some of them were in fact dead, the number of dead records found is lower than the manifest's, so `read` reports the losses as
+        // unlocated.
         let dead_key = Key::DeadRecords(first).encode();
         let dead = self.store.get(&dead_key).and_then(|bits| block::decode_dead(&self.verified(&dead_key, &bits)?)).unwrap_or(0);
         self.found.blocks += 1;

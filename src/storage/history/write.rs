@@ -1,19 +1,24 @@
-//! The write path from the *tail*, the newest changes in memory, to the backend. It builds, publishes and applies batches, reapplies
-//! batches that the backend has lost, and rewrites blocks that are mostly dead.
+//! The history's write path: moves the newest changes from memory, where they form the *tail*, into blocks of records on the backend.
 //!
-//! - A record is *dead* once a compaction has removed it.
-//! - A block is *sparse* if less than half of it is live.
-//! - *Publishing* a batch makes it visible to readers in memory, before it is applied to the backend.
-//! - Each batch's *manifest* holds its sequence number, the totals, and a digest of all stored values.
-//! - A *commit* marks the end of an applied log entry, identified by the argument `applied`.
-//! - The tail groups whole entries into *change sets*.
+//! A *commit* marks the end of an applied log entry, which its argument `applied` identifies. The tail groups whole entries into *change
+//! sets*. [`History::write_out`] turns the committed change sets into atomic batches, each in three steps:
 //!
-//! The *map* is the in-memory index of all blocks, by first revision. It holds a *description* ([`BlockMeta`]) of each block. Descriptions
-//! are unrelated to `metas`, which are small named values such as leases. A record that is too large for a block is stored in *chunks*.
+//! 1. *Draft.* A [`BatchDraft`] collects the changes, block by block. Building a draft changes no other state, so an error (such as an
+//!    unreadable block) has no effect.
+//! 2. *Publish.* [`History::publish`] builds the batch, and makes it visible to readers in memory. For that it updates the *map*, the
+//!    in-memory index that holds a *description* ([`BlockMeta`]) of each block by its first revision. The differences between the old and
+//!    new descriptions yield the batch's puts and deletes, and the new totals.
+//! 3. *Apply.* The batch goes to the backend. It also stays in memory until it is synced, and is reapplied if the backend loses it.
 //!
-//! A [`BatchDraft`] collects the changes of a batch, block by block. Building a draft changes no other state, so an error (such as an
-//! unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions into puts,
-//! deletes and new totals. It also updates the digest for blocks, their bitmaps and metas; the draft updates the digest for chunks.
+//! A record is *dead* once a compaction has removed it, and a block is *sparse* if less than half of it is live. [`History::collect`]
+//! rewrites sparse blocks, in the same three steps.
+//!
+//! Besides blocks, a batch stores:
+//! - A bitmap for each block with dead records.
+//! - *Chunks*, the pieces of a record that is too large for a block.
+//! - `metas`, small named values such as leases. They are unrelated to `BlockMeta`.
+//! - The *manifest*: the batch's sequence number, the totals, and a digest of all stored values. The draft updates the digest for chunks,
+//!   and `publish` updates it for blocks, bitmaps and metas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

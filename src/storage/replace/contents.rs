@@ -1,9 +1,13 @@
-//! Exchanges the contents of a `member` directory that cannot be renamed: a mount point, the target of a link, or a directory in an image
-//! layer.
+//! Replaces a member whose `member` directory cannot be renamed: a mount point, the target of a link, or a directory in an image layer. The
+//! directory stays, and its contents are exchanged.
+//!
+//! The new member starts out complete in `changing-<time>/member/`, a working directory. The steps, with names inside `changing-<time>/`:
 //!
 //! ```text
-//! changing-<time>/incoming/     the complete new member, while the previous contents move out to changing-<time>/member/
-//! changing-<time>/installing/   the same directory, renamed once they have moved out; its contents now move into `member`
+//! begin    1. member/ is renamed to incoming/
+//! finish   2. the previous contents move out of the real `member` directory, into a new member/
+//!          3. incoming/ is renamed to installing/, which records that step 2 is complete
+//!          4. the contents of installing/ move into the real `member` directory, and installing/ is removed
 //! ```
 //!
 //! # Invariants
@@ -67,6 +71,7 @@ fn move_all(entries: &[PathBuf], to: &Path) -> Result<()> {
 fn move_tree(from: &Path, to: &Path) -> Result<()> {
     let failed = |err| Error::io("move", from, err);
     let is_directory = from.is_dir() && !from.is_symlink();
+    // If the target name is free, try a plain rename. If the name is taken and `from` is a file, first move the obstacle aside.
     if to.symlink_metadata().is_err() {
         match fs::rename(from, to) {
             Err(err) if is_directory && err.kind() == io::ErrorKind::CrossesDevices => {}
@@ -78,6 +83,8 @@ fn move_tree(from: &Path, to: &Path) -> Result<()> {
         move_tree(to, displaced.as_ref())?;
         return fs::rename(from, to).map_err(failed);
     }
+
+    // `from` is a directory that cannot be renamed as a whole.
     let entries: Vec<PathBuf> = files::list_with_prefix(from, "")?.into_iter().map(|(_, path)| path).collect();
     move_all(&entries, to)?;
     fs::remove_dir(from).map_err(failed)

@@ -1,17 +1,21 @@
-//! Replaces the content of a directory by several renames, where one atomic exchange is not possible. The new content is first *staged*:
-//! written to the subdirectory `restoring`.
+//! Replaces the content of a directory by several renames, where one atomic exchange is not possible.
+//!
+//! The content consists of several [`Parts`], each a file or a subdirectory. One part is the *marker*, a file that shows that the others
+//! are complete. The caller first *stages* the new parts: it writes them to the subdirectory `restoring`. The *installation* then moves the
+//! old parts to the subdirectory `old-<time>`, and the staged parts into their place. After a crash, [`Parts::finish_interrupted`]
+//! completes the installation.
 //!
 //! # Invariants
 //! - Each rename is on disk before the next, so a power cut leaves the state after a complete step.
 //! - If a step fails, the earlier ones are undone.
-//! - One of several [`Parts`] is the *marker*, a file that shows that the others are complete. The old marker is moved out first, and the
-//!   new marker is moved in last. So a directory with a marker never has a mix of old and new parts.
+//! - The old marker is moved out first, and the new marker is moved in last. So a directory with a marker never has a mix of old and new
+//!   parts.
 //! - The marker is also staged last. So if the staging directory has a marker, all new parts were written, and each is either still staged
 //!   or already in place.
 //!
 //! # Caveats
-//! - If an installation is interrupted before it has moved anything, and no old part has a new counterpart, the old optional parts stay.
-//!   They cannot be told apart from new parts that have already arrived.
+//! - `finish_interrupted` notices old parts only if one of them has the name of a staged part. If no name matches, and the crash came
+//!   before the first rename, the old optional parts stay: they look like new parts that have already arrived.
 
 use std::fs;
 use std::io;
@@ -102,7 +106,7 @@ impl Parts {
         if dir.join(self.marker).exists() || !new.contains(&self.marker) {
             return Ok(false);
         }
-        // All old parts leave before a new one arrives. So if one is still in the way of a staged part, every part in `dir` is old.
+        // All old parts leave before any new part arrives. So if the name of a staged part is still taken, every part in `dir` is old.
         let old = if present(&new, dir).is_empty() { Vec::new() } else { present(&self.all(), dir) };
         self.swap(dir, old, &new, RENAME).map(|_| true)
     }
@@ -111,8 +115,8 @@ impl Parts {
         [&[self.marker, self.data][..], self.optional].concat()
     }
 
-    /// Moves the `old` parts aside, and the `new` ones into place. A list that has the marker has it first. The marker must leave first and
-    /// arrive last, so `new` is moved in reverse order.
+    /// Moves the `old` parts aside, and the `new` ones into place. Each list begins with the marker, if it contains the marker. The marker
+    /// must leave first and arrive last, so `new` is moved in reverse order.
     fn swap(&self, dir: &Path, mut old: Vec<&'static str>, new: &[&'static str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
         // The parts that are in the way of a new one leave last, because they show `finish_interrupted` that old parts remain.
         old.sort_by_key(|part| (*part != self.marker, new.contains(part)));

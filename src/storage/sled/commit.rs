@@ -1,11 +1,15 @@
-//! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the *waste* that
-//! deleted values leave in a value file, by moving its live values to the newest file.
+//! The write path of the on-disk backend. Large values are stored in append-only *value files*, and sled holds a pointer to each.
 //!
-//! - The *reserve* is a file of preallocated space, released when the disk is full.
-//! - The *ledger* tracks each value file's live values.
-//! - A *generation* is one sled database. `live()` returns the live generation, or an error if that generation has failed or is being
-//!   reopened.
-//! - A *rewrite* copies the live generation into a new one.
+//! [`Sled::commit`] writes a batch in these steps:
+//! 1. It allocates sled's disk space, and appends the large values to the value files. If the disk is full, it retries while releasing the
+//!    *reserve*, a file of preallocated space.
+//! 2. It passes the batch, with pointers in place of the large values, to the live *generation*: the sled database in use. `live()` returns
+//!    that generation, or an error if it has failed or is being reopened.
+//! 3. It updates the *ledger*, which tracks each value file's live values.
+//! 4. If a *rewrite* is copying the live generation into a new one, it passes the batch to that copy too.
+//!
+//! Deleted values leave *waste* in a value file. [`Sled::reclaim_step`] frees the waste by moving that file's live values to the newest
+//! file.
 //!
 //! Functions that change the store require the lock `changing`.
 

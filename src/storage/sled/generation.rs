@@ -17,8 +17,8 @@
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
 //!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
-//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Those
-//!   are therefore removed before the database is opened. Any other summary must stay.
+//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Such
+//!   summaries are therefore removed before the database is opened. Any other summary must stay.
 //! - **sled's cache has no effective bound.** Each of its 256 shards must collect 64 page accesses before anything is evicted: with pages
 //!   of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny pages, at least
 //!   one per shard, and reads them in proportion to the bytes read and written. This limits sled's memory to the trimmer's window of 16 MiB
@@ -31,8 +31,8 @@
 //!   sled commits the partial batch as if it were complete. In that case the generation is marked with a file `DAMAGED`, and never opened
 //!   again.
 //! - **sled rewrites a page on every tenth change, and writes both halves on a split**, so that a value of 16 KiB is written 3.5 to 4
-//!   times. Large values are therefore kept in [value files](super::values). Releases without those wrote *placeholders*, which are empty
-//!   values, to split pages early. Placeholders are invisible to readers, and a rewrite does not copy them.
+//!   times. Large values are therefore kept in [value files](super::values). Releases without value files wrote *placeholders*, which are
+//!   empty values, to split pages early. Placeholders are invisible to readers, and a rewrite does not copy them.
 //! - **sled's blob files are unsafe.** sled stores pages larger than a quarter of a segment in blob files, but does not sync them and does
 //!   not survive a full disk while writing them. Segments are therefore large enough for the largest page: 19 values of
 //!   [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a quarter of a segment.

@@ -222,7 +222,8 @@ pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment_byt
     Ok(())
 }
 
-/// Whether an intact log proves that it has never ended at `position`, because that is inside a message or beyond the last one.
+/// Whether `position` cannot be a former end of this log, because it lies inside a message or beyond the last message. The log must be
+/// intact. A [summary](super::summary) that was written at such a position describes another log.
 ///
 /// # Errors
 /// `Io` if the file cannot be read.
@@ -232,13 +233,16 @@ pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: 
     let segments = segments_by_position(&file, segment_bytes).map_err(read_error)?;
     let Some((&newest, _)) = segments.last_key_value() else { return Ok(false) };
 
-    // A log whose last segment is full ends at the start of the next one. An older segment that is missing has been reused.
+    // If `position` is at the start of a segment, or its segment is missing, there are no messages to compare it with. It is then ruled out
+    // only if it lies beyond the end of the newest segment: a full segment ends where the next one starts, and a missing older segment has
+    // been reused.
     let within = position.rem_euclid(segment_bytes as i64);
     let start = position - within;
     let Some(&offset) = segments.get(&start).filter(|_| within > 0) else {
         return Ok(position.saturating_sub(newest) > segment_bytes as i64);
     };
 
+    // Walk over the segment's messages, to see whether one of them ends exactly at `position`.
     let mut buffer = vec![0; segment_bytes];
     let bytes = read_segment(&file, offset, &mut buffer).map_err(read_error)?;
     let mut at = SEGMENT_HEADER;

@@ -97,7 +97,8 @@ impl Reserve {
     /// if nothing was given.
     pub fn release(&self, bytes: usize, frees_space: bool) -> bool {
         let len = lock(&self.state).len;
-        // `rest` is the size that the file keeps: `bytes` less, rounded up to whole MiB, but not less than this batch has to leave.
+        // The file shrinks by `bytes`, rounded up to whole MiB. `rest` is its new size, which is at least `FREEING_BYTES` unless the batch
+        // frees space.
         let rest = len.saturating_sub((bytes as u64).next_multiple_of(1 << 20)).max(if frees_space { 0 } else { FREEING_BYTES });
         let is_released = rest < len && self.resize(len, rest).is_ok();
         lock(&self.state).is_incomplete |= is_released;

@@ -41,6 +41,7 @@ impl RetainedCopy {
         // A missing file is reported later, when the database is opened.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
         let LogFindings { suspect, ambiguous_end, .. } = *log;
+        // A copy is made in three cases: the log is suspect, it lacks its summary, or it is small and has an ambiguous end.
         if let Some((offset, what)) = suspect {
             // A power cut in the middle of a write leaves the same traces, but is not corruption.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");

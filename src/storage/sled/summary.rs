@@ -37,8 +37,8 @@ pub(super) fn verify_small_file(path: &Path) -> Result<()> {
     }
 }
 
-/// The summaries that are damaged or describe another log. A log that may be damaged contradicts no summary. With a summary, sled even
-/// skips the older part of the log, where the damage may be.
+/// The summaries that are damaged or describe another log. Summaries are compared with the log only if the log is intact. If the log may be
+/// damaged, an intact summary even helps: it lets sled skip the older part of the log, where the damage may be.
 ///
 /// # Errors
 /// `Io`.

@@ -4,10 +4,12 @@
 //! tests and simulations. `SimDisk` tracks which data is durable, and can simulate power cuts, a full disk and I/O errors. Names are plain
 //! file names in the log's directory.
 //!
-//! The log consists of preallocated files, called *segments*, and appends to them in *frames*, each of which is one durable write. Callers
-//! rely on the following. `sync` of a file covers all bytes written before the call, and the file's length. `sync` of the directory covers
-//! every earlier create, rename and remove. After a failed `sync` it is unknown which data is durable, and the sync must never be retried
-//! without writing the data again.
+//! The log consists of preallocated files, called *segments*, and appends to them in *frames*, each of which is one durable write. These
+//! rules hold for every implementation:
+//!
+//! - Syncing a file makes its length durable, and all bytes that were written before the call.
+//! - Syncing the directory makes every earlier create, rename and remove durable.
+//! - After a failed sync it is unknown which data is durable. The sync must never be retried without writing the data again.
 //!
 //! # Direct I/O
 //! If the file system supports it, a frame is written with one direct write of whole blocks, which returns when the blocks are durable

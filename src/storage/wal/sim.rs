@@ -1,5 +1,8 @@
-//! A simulated in-memory disk with power cuts and errors. It keeps every version of each 512-byte sector since the last sync, and a power
-//! cut keeps an arbitrary one of those versions. Of the unsynced creates, renames and removes, an arbitrary prefix survives a power cut.
+//! A simulated in-memory disk for the Raft log, with which tests and simulations inject power cuts, a full disk and I/O errors.
+//!
+//! Each file has a *live* content, which reads return, and a *durable* content, which a sync updates. The disk also keeps every version of
+//! each 512-byte sector since the last sync, and a power cut leaves an arbitrary one of those versions. Of the unsynced creates, renames
+//! and removes, an arbitrary prefix survives a power cut.
 
 use super::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;

@@ -132,7 +132,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
         let keep = segment.capacity == usual && state.spares.len() < MAX_SPARES;
         return Some(SpaceTask::Discard { segment: segment.clone(), keep });
     }
-    // The writer thread sets `drops_spares` when a write fails on a full disk.
+    // `drops_spares` is set when the spares' space is needed: by the writer thread after a write to a full disk, or by `Wal::drop_spares`.
     if std::mem::take(&mut state.drops_spares) && !state.spares.is_empty() {
         return Some(SpaceTask::RemoveSpares(std::mem::take(&mut state.spares)));
     }

@@ -14,9 +14,10 @@
 //! # Alternatives
 //! Handing each write to this thread costs a wake-up, but no alternative was clearly faster.
 //!
-//! Medians of seven alternating rounds with a single client, on 2 cores and ext4. Single rounds vary by 20 % or more.
+//! The table shows the throughput of puts at the leader of three members, relative to this design. The figures are medians of seven
+//! alternating rounds with a single client, on 2 cores and ext4. Single rounds vary by 20 % or more.
 //!
-//! | alternative | puts at the leader of three, relative to the thread |
+//! | alternative | relative throughput |
 //! |---|---|
 //! | the member writes by itself once it is idle, without any protection against a stall | 1.02; 1.05 at a follower, 0.94 with one member |
 //! | the member polls instead of sleeping during the write | 0.99, for a fifth more CPU time |

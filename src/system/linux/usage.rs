@@ -18,6 +18,8 @@ pub(crate) fn process_usage() -> ProcessUsage {
     let status = read("/proc/self/status");
     let resident_kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB")?.trim().parse::<f64>().ok());
 
+    // As numbered in proc(5), fields 14 and 15 are the user and system time, and field 22 is the start time since boot, all in ticks. Field
+    // 23 is the virtual size in bytes.
     ProcessUsage {
         cpu_seconds: field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS),
         start_time: boot.zip(field(22)).map(|(boot, started)| boot + started / TICKS),

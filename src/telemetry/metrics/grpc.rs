@@ -188,6 +188,7 @@ pub(super) fn encode(page: &mut Page<'_>, mut methods: Vec<Arc<MethodMetrics>>) 
     counters("grpc_server_started", "Total number of RPCs started on the server", |method| &method.started)?;
     counters("grpc_server_msg_received", "Total number of RPC stream messages received on the server", |method| &method.received)?;
     counters("grpc_server_msg_sent", "Total number of gRPC stream messages sent by the server", |method| &method.sent)?;
+
     let help = "Total number of RPCs completed on the server, regardless of success or failure";
     let mut handled = page.family("grpc_server_handled", help, MetricType::Counter)?;
     for method in &methods {
@@ -196,6 +197,7 @@ pub(super) fn encode(page: &mut Page<'_>, mut methods: Vec<Arc<MethodMetrics>>) 
             encode_counter(&mut handled, &[("grpc_code", *code), name, service, kind], counter)?;
         }
     }
+
     let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server";
     let mut took = page.family("grpc_server_handling_seconds", help, MetricType::Histogram)?;
     methods.iter().try_for_each(|method| encode_histogram(took.encode_family(&method.labels())?, &method.took.histogram()))

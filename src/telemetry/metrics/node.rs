@@ -186,9 +186,12 @@ pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
             warnings.into_iter().try_for_each(|id| family.encode_family(&[("id", id)])?.encode_gauge(&1_i64))?;
         }
     }
+
+    // The remaining series appear only once `set_access` has been called.
     let Some((read, write)) = *lock(&node.access) else { return Ok(()) };
     page.gauge("quorate_node_can_read", "Whether this node can read the store", i64::from(read))?;
     page.gauge("quorate_node_can_write", "Whether this node can write the store", i64::from(write))?;
+
     let help = "Servers that this node has replaced as leader, because their machine came back without its data";
     page.counter("quorate_node_successions", help, node.successions.load(Ordering::Relaxed))?;
     if let Some(figures) = *lock(&node.replacements) {
@@ -199,6 +202,7 @@ pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
         let help = "Whether this node is the leader, a server needs to be replaced, and no client can take its place";
         page.gauge("quorate_replacement_wanting", help, i64::from(figures.is_wanting))?;
     }
+
     let endpoints = lock(&node.endpoints).clone();
     let help = "Whether a server responds to this node";
     family(page, "quorate_endpoint_up", help, &endpoints, |found| Some(i64::from(found.is_up)))?;

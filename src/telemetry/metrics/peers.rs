@@ -192,10 +192,12 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
     if all.is_empty() {
         return Ok(());
     }
+
     let mut unfit = page.family("quorate_member_unfit", "Members that are known to be unfit to lead, by cause", MetricType::Gauge)?;
     for (id, cause) in lock(&peers.unfit).iter() {
         number(&mut unfit, &vec![("member".to_owned(), format!("{id:x}")), ("cause".to_owned(), (*cause).to_owned())], 1_u64)?;
     }
+
     let local = format!("{local:x}");
     let to = |id: &str| vec![("To".to_owned(), id.to_owned())];
     let from = |id: &str| vec![("From".to_owned(), id.to_owned())];
@@ -228,6 +230,7 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
     family("etcd_network_peer_round_trip_time_seconds", help, histogram, &to, &|out, labels, peer| {
         encode_histogram(out.encode_family(labels)?, &peer.round_trip.histogram())
     })?;
+
     let directions: [(&str, &Labels<'_>, fn(&PeerMetrics) -> &Transfers); 2] =
         [("send", &to, |peer| &peer.sent_snapshots), ("receive", &from, |peer| &peer.received_snapshots)];
     for (direction, labels, of) in directions {

@@ -1,4 +1,5 @@
-//! Load and latency over the last hour, derived from existing counters.
+//! Load and latency over the last hour, for the plots on the status page. The caller regularly passes in its cumulative counters, the
+//! [`Totals`]. Each [`Sample`] is computed from the difference between two of these readings:
 //!
 //! ```text
 //! Totals at 12:00:00   revision 100, 10 requests in 0.1 s
