@@ -13,6 +13,12 @@
 //! HEADERS grpc-status: 0                       <- an error sends only this frame ("Trailers-Only"), with grpc-message
 //! ```
 //!
+//! Each call takes these steps, beginning in [`Router::call`]:
+//!
+//! 1. The router checks the headers, and runs its *guard*: a function that either rejects the call or identifies the caller.
+//! 2. The router looks up the method, and passes the call to the submodule for that kind of method: `unary`, `stream` or `duplex`.
+//! 3. That submodule receives the messages, runs the handler, and sends the responses and the final status.
+//!
 //! # Invariants
 //! - No more than the router's size limit is buffered for a message. Its memory is [counted](super::limits) until the call is answered.
 //! - A call's handler is dropped when the client resets the stream, the connection closes or the deadline (`grpc-timeout`) passes. Handlers
@@ -403,13 +409,15 @@ impl Router {
         is_grpc(request.headers()) || self.has_method(request.uri().path())
     }
 
-    /// Starts serving a request. The returned future completes when the call has ended.
+    /// Starts serving a request. The returned future completes when the call has ended. `open` counts the call against the limits of its
+    /// connection, and `open.usage` has that connection's counters and client certificate.
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
 
-        // A stream of requests gets a buffered body, because h2 closes a connection that has too many unread frames. Such a stream is
-        // intercepted as it opens, and the resulting `interference` may delay or refuse it. Other calls are intercepted later, once their
-        // message has arrived.
+        // A stream of requests gets a buffered body, because h2 closes a connection that has too many unread frames.
+        //
+        // An interceptor (see `interceptor_of`) may delay or refuse a call, by returning an `interference`. It sees a stream of requests
+        // here, as the stream opens. It sees any other call later, once the call's message has arrived.
         if matches!(self.methods.get(head.uri.path()), Some(Handler { kind: MethodKind::BidiStream, .. })) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))

@@ -1,13 +1,18 @@
-//! The methods of the KV service whose responses may be large. The others go directly to the member.
+//! The methods of the KV service whose responses may be large: Range, RangeStream, Txn and DeleteRange. The others go directly to the
+//! member.
 //!
-//! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it. From the first chunk to the last, its
-//! revision is *pinned*, that is, protected from compaction. A large range that is in memory is also sent in chunks, so that other
-//! responses on the connection can interleave. Range sends the chunks as one message, whose length is known in advance. RangeStream sends
-//! each chunk as a separate message, the last one with the header, `more` and the count. Its chunks start with a few keys and grow towards
-//! [`RangeAnswer::chunk_bytes`], so that the first keys arrive quickly and a large range needs few messages.
+//! A range is served in two steps:
 //!
-//! Usually a read first makes a list of *hits*, one for each key found. A hit may hold its key-value *pair*; otherwise the pair is fetched
-//! from disk later. If even that list would be too long, a *walk* finds the keys while they are sent.
+//! 1. The member finds the keys, and returns a [`RangeAnswer`] with one *hit* for each key. A hit may hold its key-value *pair*; otherwise
+//!    the pair is still on disk. If even the list of hits would be too long, the member only counts the keys, and a *walk* finds them again
+//!    during step 2.
+//! 2. The pairs are fetched and sent chunk by chunk, as the client consumes them. Until the last pair is fetched, the range's revision is
+//!    *pinned*, that is, protected from compaction. A large range is sent in chunks even if it is all in memory, so that other responses on
+//!    the connection can interleave.
+//!
+//! Range sends the chunks as one message, whose length is known in advance. RangeStream sends each chunk as a separate message, the last
+//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`RangeAnswer::chunk_bytes`], so that the
+//! first keys arrive quickly and a large range needs few messages.
 //!
 //! A large read waits for [its memory](crate::budget::memory), and keeps that memory until its response is encoded.
 

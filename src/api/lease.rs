@@ -17,8 +17,8 @@ use crate::util::sync::lock;
 
 use super::Api;
 
-/// A *long write*, one that changes very many keys, attaches keys to leases and detaches them in several steps. A request for a lease's
-/// keys polls at this interval until the write has finished.
+/// How often a request for a lease's keys checks whether a *long write* has finished. A long write changes very many keys, so it takes
+/// several steps to attach them to their leases, or to detach them.
 const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The estimated memory of one item in a list of leases or of keys, not counting the key's own bytes.

@@ -205,6 +205,7 @@ pub(super) enum Place {
 pub(super) struct ConnectionUsage {
     pub limits: Arc<Limits>,
     pub address: ClientAddress,
+    /// The connection's handle to the pool. Memory that is charged through it counts as held by this connection.
     pub account: Account,
     place: Place,
     /// The client's connection, if this is the pipe of a gateway call.

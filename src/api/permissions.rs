@@ -1,5 +1,10 @@
-//! Identifies callers. Each method of [`Api`] checks its caller itself, so the same rule applies whether a call arrives over the network or
-//! from within the process.
+//! Identifies the caller of a request from its token or its client certificate.
+//!
+//! [`admit`] runs before each call on the client port. It usually identifies the caller at once. If a token's signature has to be verified,
+//! or this member has to catch up with the log first, it leaves the work to [`identify`], which can wait.
+//!
+//! Permissions are checked later. Each method of [`Api`] checks its caller itself, so the same rule applies whether a call arrives over the
+//! network or from within the process.
 //!
 //! | request | needs |
 //! |---|---|
@@ -8,6 +13,7 @@
 //! | Authenticate, health checks | nothing |
 //! | AuthStatus | nothing, but an invalid token is rejected |
 //! | Status, MemberList, listing alarms | any user |
+//! | UserGet, RoleGet | the role `root`, except to read the caller's own user or one of its roles |
 //! | everything else | the role `root` |
 
 use std::sync::Arc;
@@ -33,8 +39,10 @@ pub(super) fn admit(
     certificate: Option<&Arc<ClientCertificate>>,
 ) -> Result<Admission, Status> {
     let is_enabled = member.machine.is_auth_enabled();
-    // A sole voter cannot lag, so it knows for sure that authentication is disabled. A login ignores credentials, because a client may
-    // still send its old token. Health checks and reflection need none.
+    // The credentials are ignored in three cases:
+    // - Authentication is disabled, and this member is the sole voter. It cannot lag, so it knows that for sure.
+    // - The call is a login, with which a client may still send its old token.
+    // - The call is a health check or reflection, which need no credentials.
     if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE.path || path.starts_with("/grpc.") {
         return Ok(Admission::Admitted(Caller::default()));
     }

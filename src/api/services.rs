@@ -1,4 +1,6 @@
-//! The client port's methods: the list of RPCs, to which other modules add those of Auth, health and diagnostics. Also the checks that
+//! Builds the [`router`] of the client port, which maps each gRPC method to its handler.
+//!
+//! Most methods are listed here; the modules `auth`, `health` and `diagnostics` add their own. This file also sets up the checks that
 //! precede each call, and gRPC's server reflection.
 
 use std::sync::{Arc, LazyLock};

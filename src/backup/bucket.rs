@@ -236,6 +236,7 @@ impl BucketClient {
         });
 
         let timeout = || io::Error::new(io::ErrorKind::TimedOut, format!("the store did not answer within {limit:?}"));
+        // The task sends `None` on shutdown. Otherwise its outer `Result` is that of the timeout, and the inner one that of the request.
         let outcome = match receiver.recv_timeout(limit + THREAD_GRACE) {
             Ok(Some(outcome)) => outcome.map_err(|_| timeout()).and_then(|outcome| outcome.map_err(io_error)),
             Err(RecvTimeoutError::Timeout) => Err(timeout()),
@@ -307,6 +308,7 @@ impl BucketClient {
     fn abort(self: &Arc<Self>, name: &str, cleanup: impl Future<Output = bool> + Send + 'static, mode: AbortMode) {
         let (sender, receiver) = mpsc::sync_channel(1);
         let stop = self.stop.clone();
+        // The token makes a shutdown wait for this cleanup, and the clone keeps the request thread running.
         let guard = (self.uploads.token(), self.clone());
         self.runtime.spawn(async move {
             let mut cleanup = std::pin::pin!(tokio::time::timeout(ABORT_TIMEOUT, cleanup));

@@ -1,5 +1,8 @@
-//! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only warnings and explanations read the store.
-//! [`review`] and [`rival_warning`] produce the warnings of a running cluster whose store could not be restored without an operator.
+//! Chooses which backup, and which part of the shipped log, a restore reads. The input is a [`Catalog`], the listing of a backup store.
+//!
+//! There is one function for each target: [`latest`], [`at_revision`] and [`before_time`]. Each returns its choice, or a [`Refusal`] that
+//! can be explained to the operator. A running cluster calls [`review`] and [`rival_warning`], to warn in advance if its store could not be
+//! restored without an operator. Choosing does no I/O; only warnings and explanations read the store.
 //!
 //! A *segment* is one object of the shipped log. A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap.
 //! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster that

@@ -5,6 +5,13 @@
 //! committed entries become etcd's database. The later ones become WAL entries of the same terms, which etcd's next leader commits or
 //! replaces.
 //!
+//! [`export`] takes these steps:
+//!
+//! 1. It applies the committed entries to a temporary copy of the state, and writes the result as etcd's database.
+//! 2. It applies each uncommitted entry to the same copy, and appends the requests that had an effect to etcd's WAL.
+//! 3. It puts etcd's files in the place of quorate's.
+//!
+//! # Indexes
 //! A quorate entry is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
 //! alike: a quorate entry ends at the etcd index `index * SLOTS + revision`, with the revision after that entry. That leaves an etcd index,
 //! or *slot*, for each request that creates a revision, and [`SLOTS`] (16) more for others, such as lease grants. Unused slots are filled

@@ -32,6 +32,8 @@ impl Heads {
         read_head: impl Fn(&BackupInfo) -> Result<Option<Head>> + Sync,
     ) -> Result<Vec<BackupInfo>> {
         backups.sort_by_key(|backup| (backup.created, backup.revision));
+
+        // Forget the backups that are no longer listed. Each remaining entry is then a hit, so no more threads than `misses` are needed.
         let key = |backup: &BackupInfo| (backup.name.clone(), backup.bytes);
         let listed: BTreeSet<_> = backups.iter().map(key).collect();
         lock(&self.0).retain(|known, _| listed.contains(known));
@@ -54,6 +56,7 @@ impl Heads {
     #[cfg(feature = "object-store")]
     pub fn evict_newest(&self) {
         let mut heads = lock(&self.0);
+        // The names begin with the time, so the heads are sorted oldest first. Collecting them by timeline keeps the last name of each.
         let by_timeline = heads.iter().filter_map(|(name, head)| Some((head.lineage.as_ref()?.point.key(), name.clone())));
         for name in by_timeline.collect::<BTreeMap<_, _>>().into_values() {
             heads.remove(&name);

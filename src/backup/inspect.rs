@@ -1,5 +1,8 @@
 //! Reports what can be recovered from a stopped member's data directory, and optionally saves it as a backup.
 //!
+//! [`inspect`] reads the log up to any damage, and opens a copy of the stored state. It then replays the log onto that copy, or onto an
+//! empty state if the stored one is damaged. Each line below is one case:
+//!
 //! ```text
 //! state   intact, up to entry 300        log   301 ... 307 | damage | ...       recoverable: entry 307; later writes are lost
 //! state   damaged                        log   1 ... 310                        recoverable: entry 310, from the log alone

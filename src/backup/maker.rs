@@ -1,8 +1,11 @@
-//! Makes backups, one at a time: on request and when they are due. Removes the expired ones, and reports the results.
+//! Makes backups, one at a time: on request ([`BackupMaker::back_up`]) and when they are due ([`BackupMaker::run_schedule`]).
 //!
-//! If several processes share a store, only the one that is [*on duty*](BackupMaker::is_on_duty), normally the leader, makes the scheduled
-//! backups. Before each, it looks in the store for a *successor*: a cluster that a restore or a recovery has created to replace its own. A
-//! cluster that has been replaced must not write there.
+//! A backup is streamed from the member into the backup store, which verifies it. If that succeeds, the expired backups are removed. In any
+//! case the result is then recorded in the metrics and in the store.
+//!
+//! If several processes share a store, only one of them makes the scheduled backups. That process, normally the leader, is
+//! [*on duty*](BackupMaker::is_on_duty). Before each scheduled backup, it looks in the store for a *successor*: a cluster that a restore or
+//! a recovery has created to replace this cluster. A cluster that has been replaced must not write to the store.
 //!
 //! A *regular* backup is a scheduled or on-demand one. The other kind is a *base*, which continuous backups make as the start of their log.
 

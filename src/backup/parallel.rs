@@ -10,6 +10,8 @@ use crate::runtime::threads::spawn_scoped;
 /// # Errors
 /// The error of the first item that fails. No further call begins after a failure.
 pub(super) fn read_all<T: Sync, R: Send>(items: &[T], threads: usize, read: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+    // Each thread runs `work`, which claims one index after another from `next`, and returns each result with its index. A failure moves
+    // `next` to the end, so that all threads stop.
     let next = AtomicUsize::new(0);
     let work = || {
         let indexes = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));

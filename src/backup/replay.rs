@@ -160,9 +160,13 @@ impl RestorePlan {
         let is_done = |header: &Header| options.to_revision.is_some_and(|wanted| header.revision >= wanted);
 
         let mut has_reached_time = false;
+        // The index and the fingerprint of the previous segment's last entry.
         let mut previous_end = None;
+        // The bytes of records that had been written at the last compaction; see `COMPACTION_BYTES`.
         let mut compacted_at = 0;
         let mut largest_delete = 0;
+
+        // The closure gets each segment in turn, and returns whether to go on.
         let replayed = read_ahead(&*self.store, &self.chain.segments, |stored, fetched| {
             // Stop before looking at `fetched`: a segment beyond the wanted revision may be damaged, which may be why the operator chose
             // that revision.
@@ -179,6 +183,7 @@ impl RestorePlan {
 
             check_link(&*self.store, stored, &segment, previous_end)?;
 
+            // Skip the entries that the backup or an overlapping segment has already supplied.
             for entry in entries {
                 if entry.log_id.index > header.applied.index && !is_done(header) {
                     let wants_outcomes = false;

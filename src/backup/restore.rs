@@ -1,25 +1,26 @@
 //! Restores a backup into the data directory of a member of a new cluster, offline. The previous member is [kept](crate::storage::replace).
 //!
-//! The new cluster always gets a new ID, even with the same members, URLs and token, so members of the old cluster that are still running
-//! are rejected. The new cluster's revision is [far above](super::revision) all known ones, and all earlier revisions are marked as
-//! compacted. This cancels existing watches, and ensures that a revision that clients have already seen is never reused for different data.
-//! The new cluster's [timeline](crate::raft::timeline) forks from the backup's.
-//!
-//! The distance by which the revision is raised is the *bump*. A [`Takeover`] says which earlier clusters the new cluster *claims* to
-//! replace. A *store* is a directory or an object store that holds backups and, with continuous backups, the log that was shipped there.
+//! The source is a single backup or a *store*: a directory or an object store that holds backups and, with continuous backups, the log that
+//! was shipped there. A restore from a store also [replays](super::replay) the log that follows the backup. The new cluster starts at a
+//! revision [far above](super::revision) all known ones; the distance by which the revision is raised is the *bump*.
 //!
 //! A restore takes these steps:
 //!
-//! 1. `restore_as` has a *plan* made if a log is to be replayed. The plan names a backup, and the shipped log that continues it.
+//! 1. If a log is to be replayed, `restore_as` first obtains a *plan*, which names a backup and the shipped log that continues it.
 //! 2. `restore_planned` opens the backup, finds the highest known revision, and refuses a bump that is too small.
-//! 3. `NewMember::write`, which `replace_member` calls with an empty directory, writes the new member's state, identity and log there.
+//! 3. `NewMember::write` writes the new member's state, identity and log into an empty directory, which `replace_member` provides.
 //! 4. `replace_member` installs that directory as the member, and moves the previous member aside.
+//!
+//! # The new cluster
+//! - It always gets a new ID, even with the same members, URLs and token. Members of the old cluster are therefore rejected, if they still
+//!   run.
+//! - All revisions before its first one are marked as compacted, which cancels existing watches. Because of the bump, it never reuses a
+//!   revision that clients have already seen.
+//! - Its [timeline](crate::raft::timeline) forks from the backup's. A [`Takeover`] says which earlier clusters it *claims* to replace.
+//! - If a log was replayed, its revision, IDs and timeline follow from the replayed state.
 //!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
-//!
-//! A restore from a store also [replays](super::replay) the log that was shipped after the backup. The new cluster's revision, ids and
-//! timeline then follow from the replayed state.
 //!
 //! An etcd data directory is the exception to the new cluster ID: it is [converted](crate::etcd_data) into a member of the same cluster,
 //! unless the options specify a different membership.

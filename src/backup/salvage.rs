@@ -1,9 +1,12 @@
-//! Builds a state from the intact records of a damaged one, and determines which keys the loss may affect.
+//! Builds a state from the intact records of a damaged one, and determines which keys the loss may affect. A *record* is one put or
+//! deletion in the history.
 //!
-//! A *record* is one put or deletion in the history. The key in a damaged record cannot be trusted, so the record may have been a put or a
-//! deletion of any key that has no later record. However, each put raises its key's version by one. If the gaps in the versions account for
-//! all lost records, only overwritten values are lost. Each line below is a history, in which `a v1` is the put that wrote version 1 of the
-//! key a:
+//! [`salvage`] first copies the intact records and metadata into a new state. It then replays the Raft log onto that state, as far as that
+//! is safe, and finally compacts the history past the lost records.
+//!
+//! The key in a damaged record cannot be trusted, so the record may have been a put or a deletion of any key that has no later record.
+//! However, each put raises its key's version by one. If the gaps in the versions account for all lost records, only overwritten values are
+//! lost. Each line below is a history, in which `a v1` is the put that wrote version 1 of the key a:
 //!
 //! ```text
 //! a v1   lost   c v1   b v2      one record is lost, and b lacks v1: every key is current

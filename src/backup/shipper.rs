@@ -3,7 +3,14 @@
 //! ships. A write is *saved* once the store has a chain that contains it.
 //!
 //! Committed entries are equal on all members, so two leaders may upload the same ones, and no lock is needed. The store is the only record
-//! of progress: each new leader [resumes](resume) where the stored log ends.
+//! of progress. A member that comes on duty therefore takes these steps:
+//!
+//! 1. It [*resumes*](resume): it lists the store, and sets its *cursor* to the last entry of the stored chain.
+//! 2. If there is no chain that it can continue, it makes a base.
+//! 3. At each interval, it uploads the committed entries after the cursor, and advances the cursor.
+//!
+//! After a failed upload or a change of term, it *starts over* at step 1. [`Shipper::run`] runs five loops concurrently, and the first of
+//! them takes the steps above:
 //!
 //! | loop | job |
 //! |---|---|

@@ -1,5 +1,9 @@
 //! A single gRPC call: receives its request and sends its responses under flow control.
 //!
+//! For a call with one request, [`ServerCall::handle`] receives the message, lets an interceptor delay or refuse the call, and then runs
+//! the handler. A stream of requests is read with [`ServerCall::next_message`] instead. The functions at the end of the file send the
+//! responses and the final status.
+//!
 //! A request is *charged* to the memory pool that all clients share: a `Charge` counts its bytes until it is dropped. A large request,
 //! called an *upload*, waits for its memory before the rest of it is read. During a shortage, connections that hold memory without making
 //! progress are *evicted*, that is, closed.
@@ -97,7 +101,7 @@ pub(super) struct ServerCall {
 }
 
 impl ServerCall {
-    /// Receives the single message of a request and runs the handler on it.
+    /// Receives the single message of a request and runs the handler on it. `in_flight` names the method, and records the call's metrics.
     pub async fn handle<T: 'static>(&mut self, in_flight: &InFlight, handler: &Arc<RequestHandler<T>>) -> Result<T, Failure> {
         let message = self.receive(in_flight).await?;
         if IDLE_METHODS.contains(&in_flight.method()) {

@@ -1,7 +1,8 @@
-//! Server streams, and bidirectional streams with one response per request.
+//! Serves two kinds of streams. [`serve_responses`] answers one request with a stream of responses, as for a snapshot. [`serve_requests`]
+//! answers each request of a stream with one response, as for lease renewals.
 //!
-//! A client that renews a thousand leases per second sends small messages on one stream, where a framework's per-message overhead would
-//! cost more than the renewal. In the diagram, `DATA` is an HTTP/2 frame, and each `[..]` is a gRPC message with its five-byte prefix:
+//! A client may renew a thousand leases per second on one stream, and a framework's overhead per message would cost more than the renewal
+//! itself. In this example, `DATA` is an HTTP/2 frame, and each `[..]` is a gRPC message with its five-byte prefix:
 //!
 //! ```text
 //! DATA [prefix id=7][prefix id=9]  -> handler(7) -> DATA [prefix 7, ttl]
@@ -42,7 +43,8 @@ use crate::telemetry::metrics::InFlight;
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
 
 /// Serves one request with a stream of responses, until they end or `end` resolves to an error. `stall` is set for a *finite read*: a
-/// stream that pins the history until it has sent all its responses. Such a stream is reset if its client reads nothing for that long.
+/// stream that keeps a revision from being compacted until it has sent all its responses. Such a stream is reset if its client reads
+/// nothing for `stall`.
 pub(super) fn serve_responses<Resp: prost::Message + 'static>(
     mut call: ServerCall,
     in_flight: InFlight,

@@ -1,4 +1,7 @@
-//! Runs one HTTP/1 connection on hyper, and the session that takes it over after an upgrade.
+//! Serves one HTTP/1 connection with hyper. If a request upgrades the connection to a WebSocket or a peer stream, the same task goes on to
+//! run the *session*, the future that serves the new protocol.
+//!
+//! Much of this file deals with the ways in which a connection can end.
 //!
 //! A client may close its sending side after a request, as netcat does. That looks exactly like a disconnect, so the request is still
 //! answered. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does not read while it answers, so the
@@ -131,6 +134,8 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         }
     };
 
+    // hyper is done. After an upgrade, the session takes over. Otherwise find out whether the client may still be sending: it may if its
+    // last request had a body, or could not be parsed.
     let may_have_input = match ended {
         Ok(()) => match shared.session.get().and_then(Session::take) {
             Some(session) => return session.await,
@@ -144,8 +149,9 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         Err(err) => return tracing::debug!(error = %err, "an HTTP/1 connection failed"),
     };
 
-    // A stopping server does not wait, because a client may not notice for long that its idle connection has ended. Nor does a full
-    // port, which needs its few remaining slots for health checks.
+    // Let such a client close the connection first, so that it does not lose the response. A stopping server skips this wait, because an
+    // idle client may take long to notice that its connection has ended. A full port skips it too, because it needs its few remaining slots
+    // for health checks.
     if may_have_input && !usage.is_probe() {
         tokio::select! {
             biased;

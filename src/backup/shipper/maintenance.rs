@@ -1,8 +1,13 @@
-//! Keeps the stored *chain* short and free of gaps. A chain is a full backup, called its *base*, and the log segments that follow it. This
-//! runs concurrently with the uploads, so that a slow base delays no segment.
+//! Keeps the stored *chain* short and free of gaps. A chain is a full backup, called its *base*, and the log segments that follow it.
+//! Maintenance runs concurrently with the uploads, so that a slow base delays no segment.
 //!
-//! The work is done in *rounds*. Each round lists the current chain, so it also detects objects that were removed, for example by a
-//! bucket's lifecycle rule. The shipper then makes a new base.
+//! The work is done in *rounds*. Each round takes these steps:
+//!
+//! 1. It lists the current chain. If an object is missing, for example because a bucket's lifecycle rule has removed it, the round ends,
+//!    and the shipper makes a new base.
+//! 2. If the chain is *full*, that is, too long or too old, it begins a new chain by making a base.
+//! 3. It removes the segments that none of the newest bases needs.
+//! 4. It checks that the store could be restored without an operator, and otherwise reports a warning.
 
 use std::time::Duration;
 
