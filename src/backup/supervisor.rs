@@ -1,9 +1,13 @@
 //! Supervises the backups of a member or a node, and keeps their part of its health up to date.
 //!
-//! With continuous backups it runs the *shipper*, which uploads the log. The [`ListingMode`] of a process says how it learns the content of
-//! the backup store. If all members are meant to have the same backup settings, they also [compare](super::agreement) them.
+//! The supervisor runs up to three jobs side by side:
+//! - It learns the content of the backup store, in the way that the process's [`ListingMode`] says. From each listing, it updates the time
+//!   of the newest backup and the warnings about the store.
+//! - With continuous backups, it runs the *shipper*, which uploads the log.
+//! - If the members share the store, it [compares](super::agreement) their backup settings, which are meant to be the same.
 //!
-//! Backups are *stranded* if they belong to an earlier cluster, and the present cluster has started empty instead of restoring them.
+//! One of the warnings is about *stranded* backups: they belong to an earlier cluster, and the present cluster has started empty instead of
+//! restoring them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,7 +234,7 @@ impl Supervisor {
                 let rival = || choice::rival_warning(self.subject.member().filter(|_| self.stranded(&catalog).is_none())?, &catalog);
                 warning.or_else(rival).or_else(|| self.maker.activity().pruning_failure.clone())
             }
-            // A client needs no access to the store, and a failed backup is reported separately.
+            // A client node needs no access to the store, and a failed backup is reported separately.
             Err(_) if self.subject.is_client() || has_failed => None,
             Err(error) => Some(format!("the backup store is not usable: {error}")),
         };
@@ -276,8 +280,8 @@ impl Supervisor {
         self.counters.backups.set_problem(StoreProblem::Stranded, warning);
     }
 
-    /// If this cluster started empty, returns the stranded backup whose timeline reaches the highest revision; of several, the one with the
-    /// highest revision of its own.
+    /// Returns a stranded backup, if there is one. It is from the timeline that reaches the highest revision, and is the backup with the
+    /// highest revision in that timeline.
     fn stranded<'a>(&self, catalog: &'a Catalog) -> Option<&'a BackupInfo> {
         let stored = &catalog.backups;
         // The last revision that the store has of a backup's timeline, counting the shipped log.
@@ -304,7 +308,7 @@ impl Supervisor {
             }
         };
 
-        // A cluster that has made a backup since this cluster started is not an earlier one: it merely shares the store.
+        // If another cluster has made a backup since this cluster started, it is not an earlier cluster: it merely shares the store.
         let goes_on = |cluster| others.iter().any(|backup| backup.cluster_id == cluster && unix_ms(backup.created) > since_ms);
         others.iter().copied().filter(|backup| !goes_on(backup.cluster_id)).max_by_key(|backup| (end_of(backup), backup.revision))
     }

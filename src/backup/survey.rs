@@ -1,5 +1,10 @@
-//! Decides whether members that have no data may restore their cluster from its store, without an operator. The decision depends on the
-//! store's [timelines](crate::raft::timeline).
+//! Decides whether members that have no data may restore their cluster from its backup store, without an operator.
+//!
+//! The caller polls a [`StoreSurvey`], which takes three steps:
+//! 1. It reads the store's *ends*: the backups, and the end of each shipped log.
+//! 2. It derives a [`Finding`] from the [timelines](crate::raft::timeline) in those ends.
+//! 3. It withholds a finding to restore or to bootstrap until the store has been [unchanged](super::watch) for the *quiet time*. The
+//!    cluster may still be running elsewhere, and its leader then keeps rewriting an object in the store, the *heartbeat*.
 //!
 //! | the store has | finding |
 //! |---|---|
@@ -10,8 +15,7 @@
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants
-//! - A running leader keeps rewriting an object in the store, the *heartbeat*. A cluster counts as gone only after its store was
-//!   [seen unchanged](super::watch) for the *quiet time*, which is more than two periods of the heartbeat.
+//! - A cluster counts as gone only after the quiet time, which is more than two periods of the heartbeat.
 //!
 //! # Caveats
 //! - A cluster without continuous backups has no heartbeat, and neither has a cluster that cannot reach its store. Both look stopped.
@@ -107,8 +111,7 @@ pub(crate) struct StoreSurvey {
     /// The peer URLs in the caller's `JOIN` or `initial-cluster`. They tell its deployment from copies on other machines.
     own_urls: Vec<String>,
     reader: StoreReader<(Catalog, Finding)>,
-    /// The result of the last read, if it has succeeded: the store's *ends*, that is, the backups and the end of each log, and the finding
-    /// that follows from them.
+    /// The store's ends and the resulting finding, from the last read; `None` if there was none, or if it failed.
     last: Option<(Catalog, Finding)>,
     /// Measures how long the store has been unchanged.
     watch: Watch,
@@ -206,8 +209,10 @@ impl StoreSurvey {
 /// ends are unchanged, its finding is reused, so that the log's segments are not listed again.
 pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
-        // Leave out two things whose changes do not show that this deployment's cluster runs. One is the revision that a restore has
-        // reserved, which may be the caller's own. The other is the backups of bystanders: copies that have run only on other machines.
+        // A change of the ends is taken as a sign that this deployment's cluster runs. So leave out two things that change for other
+        // reasons:
+        // - the revision that a restore has reserved, because that restore may be the caller's own;
+        // - the backups of *bystanders*, which are copies of the cluster that have run only on other machines.
         let ends = choice::without_bystanders(Catalog { reserved: 0, ..ends }, own_urls);
         let finding = match last {
             Some((earlier, finding @ Finding::Restore(_))) if *earlier == ends => finding.clone(),

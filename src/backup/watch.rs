@@ -1,14 +1,17 @@
 //! Tells from successive reads of a backup store whether the clusters that write to it have stopped. This has nothing to do with etcd's
 //! watches of keys.
 //!
-//! The *watermark* of a [timeline](crate::raft::timeline) is its last index in the store, and the time in its heartbeat. A cluster that is
-//! merely cut off from the reader still ships its log and renews its heartbeat, so its watermark *moves*. A cluster therefore counts as
-//! stopped only after its *quiet time*, a little over two heartbeat periods, has passed without a move. Servers that restore by themselves,
-//! the `recover` commands and a restored server all decide by the following rule.
+//! A running cluster ships its log to the store, and keeps rewriting an object there, the *heartbeat*. It does so even if it is cut off
+//! from the reader. The *watermark* of a [timeline](crate::raft::timeline) consists of its last index in the store and the time in its
+//! heartbeat, so the watermark *moves* while the cluster runs.
+//!
+//! A cluster therefore counts as stopped only after its *quiet time*, a little over two heartbeat periods, has passed without a move. With
+//! several timelines, the longest of their quiet times applies. Servers that restore by themselves, the `recover` commands and a restored
+//! server all decide by the following rule.
 //!
 //! | observation | conclusion |
 //! |---|---|
-//! | no [`Watermark`] changes for the longest of the quiet times | the clusters have stopped |
+//! | the quiet time passes, and no [`Watermark`] has moved | the clusters have stopped |
 //! | a new timeline appears | the quiet time restarts |
 //! | a read shows a move for the first time | the quiet time restarts: this may be the last upload of a leader that has lost its quorum |
 //! | a later read shows another move, of any timeline | that timeline's cluster runs |
@@ -87,7 +90,7 @@ impl Watch {
         None
     }
 
-    /// Records a read, and tells what to do next.
+    /// Records a read, and returns the conclusion from all reads so far.
     pub fn observe(&mut self, watermarks: &[Watermark]) -> Activity {
         match (self.record(watermarks), self.remaining()) {
             (Some(id), _) => {

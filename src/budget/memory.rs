@@ -1,20 +1,22 @@
 //! The memory pool for clients, and the policy that decides which work is admitted, which waits, and which is refused. It does no I/O.
 //!
-//! Without `memory-limit` the pool is practically unlimited, so only the fixed maximum of each [part](Part) applies. A *part* is one use of
-//! memory, with its own counter. The state (keys and leases) is subtracted from the pool first. Clients use the rest in two ways:
+//! Each use of memory is a [*part*](Part) of the pool, and has its own counter. The pool's size follows from `memory-limit`. Without that
+//! setting the pool is practically unlimited, and only the fixed maximum of each part applies.
+//!
+//! The state (keys and leases) is subtracted from the pool first. Clients use the rest in two ways:
 //!
 //! - *Standing* memory is held for as long as the client likes, so waiting for it is pointless: when it runs short, new work is
 //!   [refused](ClientMemory::try_charge). All standing parts count in one sum, but each is refused at a different level of that sum.
 //!   Watches are refused first and short calls last, so short calls still work when watches have taken all that they may.
-//! - *Buffers* are freed as work completes, so large work [waits](Ticket) for them in a [fair queue](queue) before it begins. Buffers get
-//!   half of what remains after standing memory and an allowance for busy connections. They get only half because their data is copied on
-//!   its way, and because the allocator keeps each thread's peak.
+//! - *Buffers* are freed as work completes, so large work [waits](Ticket) for them in a [fair queue](queue) before it begins. Standing
+//!   memory and an allowance for busy connections are subtracted first, and the buffers get half of the remainder. They get only half
+//!   because their data is copied on its way, and because the allocator keeps each thread's peak.
 //!
-//! Each buffer, such as uploads or reads, is one part. Its limit applies to its [*kind*](Buffer::kind): the buffer itself, plus any buffers
-//! that its data moves on to. Kinds overlap: reads and the results of writes both turn into responses, so unread responses count towards
-//! both kinds.
+//! Each buffer, such as uploads or reads, is one part. Data may move from one buffer to another: a read turns into a response, for example.
+//! So a limit applies not to one buffer, but to its [*kind*](Buffer::kind): the buffer together with those that its data moves on to. Kinds
+//! overlap: the results of writes also turn into responses, so unread responses count towards both reads and results.
 //!
-//! Work waits only for the [`Queued`] buffers; the others hold what admitted work produces, such as responses. A [`Charge`] counts memory
+//! Work waits only for the [`Queued`] buffers; the others hold the output of admitted work, such as responses. A [`Charge`] counts memory
 //! in a part until it is dropped, and an [`Account`] sums the charges of one connection.
 //!
 //! ```text
@@ -176,8 +178,8 @@ impl ClientMemory {
         (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&Standing::ALL))
     }
 
-    /// The memory for all buffers together: half of what remains of the clients' share. At least an eighth of the share counts as
-    /// remaining.
+    /// The memory for all buffers together: half of the remainder, which is the clients' share without standing memory and `growth`. The
+    /// remainder counts as at least an eighth of the share.
     fn for_buffers(&self) -> usize {
         let for_clients = self.for_clients();
         // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. This growth shrinks the buffers, but

@@ -18,6 +18,7 @@ pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
         )));
         config.max_request_bytes = REQUEST_BYTES_MAX;
     }
+
     replace(notes, "name", &mut config.name, String::is_empty, default.name);
     replace(notes, "max-request-bytes", &mut config.max_request_bytes, |bytes| *bytes == 0, default.max_request_bytes);
     replace(notes, "max-txn-ops", &mut config.max_txn_ops, |ops| *ops == 0, default.max_txn_ops);
@@ -28,6 +29,7 @@ pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
     let discovery = &mut config.discovery;
     replace(notes, "discovery-dial-timeout", &mut discovery.dial_timeout, Duration::is_zero, default.discovery.dial_timeout);
     replace(notes, "discovery-request-timeout", &mut discovery.request_timeout, Duration::is_zero, default.discovery.request_timeout);
+
     // In revision mode, etcd interprets a duration's nanoseconds as a revision count. No cluster reaches that count, so it never compacts.
     // Replace such a value, and any negative one, with 0, which turns compaction off.
     let is_by_revision = config.auto_compaction_mode == AutoCompactionMode::Revision;
@@ -36,10 +38,12 @@ pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
         None => is_by_revision && parse_duration(text).is_ok_and(|duration| !duration.is_zero()),
     };
     replace(notes, "auto-compaction-retention", &mut config.auto_compaction_retention, is_unusable, "0".into());
+
     // If `initial-cluster` has etcd's default value but the member is not named `default`, etcd treats the flag as unset, and derives the
     // initial cluster from the member's name.
     let is_default = |members: &String| members == "default=http://localhost:2380" && config.name != "default";
     replace(notes, "initial-cluster", &mut config.initial_cluster, is_default, String::new());
+
     if let Some(why) = settings.log.tracing.obstacle() {
         notes.push(Note::warning(format!("distributed tracing is off: {why}")));
         settings.log.tracing.is_enabled = false;

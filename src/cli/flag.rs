@@ -92,7 +92,7 @@ pub(super) const fn unsupported<T>(name: &'static str, kind: ValueKind, default:
 }
 
 impl<T> Flag<T> {
-    /// Parses a value, and stores it if the flag is a setting. `source` is what the user wrote: the flag, variable or key.
+    /// Parses a value, and stores it if the flag is a setting. `source` is the flag, variable or key as the user wrote it.
     pub fn apply(&self, settings: &mut T, source: &str, value: &str) -> Result<()> {
         match self.effect {
             // etcd accepts negative durations. They count as zero.

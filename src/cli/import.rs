@@ -1,7 +1,7 @@
 //! The commands `quorate import` and `quorate export`, and the review of etcd's settings for `import --check`.
 //!
 //! An import is parsed as a restore whose source is an etcd data directory. With `--check`, etcd's flags, variables and configuration file
-//! also go through the server's own settings loader, so the report shows what a server would refuse or ignore.
+//! also go through the server's own settings loader, so the report lists the settings that a server would refuse or ignore.
 //!
 //! # Invariants
 //! - Parsing changes no file. The caller runs the returned command.

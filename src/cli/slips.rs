@@ -1,4 +1,5 @@
-//! Explains the common causes of an unexpected word on the command line.
+//! Explains the common causes of an unexpected word on the command line. When clap has rejected a word, [`explain`] looks for a known
+//! mistake, such as an unquoted value or a command of etcdctl. If it finds one, its message replaces clap's.
 //!
 //! A *stray* word directly follows a flag, or its value, without belonging to it: `b` in `--name a b`, or `false` in `--pre-vote false`.
 

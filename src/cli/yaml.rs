@@ -240,7 +240,7 @@ fn push(
     Ok(())
 }
 
-/// The value as it would be written on the command line; `None` leaves the default. The error says what the value must be.
+/// The value as it would be written on the command line; `None` leaves the default. The error describes the valid values.
 fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String>, &'static str> {
     /// Integral floats up to this value are exact.
     const EXACT_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;

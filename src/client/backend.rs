@@ -1,5 +1,10 @@
-//! The backends of a client, and the dispatch of each call to them. `ClientBackend` is an enum rather than a trait object, so that an
-//! in-process read costs little more than a function call.
+//! The backends of a client, and the dispatch of each call to them.
+//!
+//! A call goes to the member in this process (`InProcess`), or over gRPC to a cluster (`Remote`). The client of an embedded node (`Routed`)
+//! has both: its current *route* says whether a call tries the node's own member first, before the other servers. The macro `calls!`
+//! generates this dispatch for each call.
+//!
+//! `ClientBackend` is an enum rather than a trait object, so that an in-process read costs little more than a function call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +35,7 @@ use router::Router;
 pub(super) enum ClientBackend {
     InProcess(LocalBackend),
     Remote(RemoteBackend),
-    /// The client of an embedded node. Its current *route* sends calls to the member in this process, or to the other servers.
+    /// The client of an embedded node. The node replaces the route when its member's health or its own role changes.
     Routed(Arc<Router>),
 }
 

@@ -118,7 +118,7 @@ impl InProcess {
         Task::call(self.member().runtime(), call(self.clone()).boxed())
     }
 
-    /// Ignores `_bytes_max`, which limits only what is transferred over the network.
+    /// Ignores `_bytes_max`, which limits only responses that are sent over the network.
     pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
         // These reads need no task. A single key is read in one step. And `Identity::Client` is used only by the member's Lock and Election
         // services, which never stop polling a call.

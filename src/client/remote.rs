@@ -409,8 +409,8 @@ impl RemoteBackend {
                     {
                         token_retries += 1;
                     }
-                    // Two kinds of `Final` error do not speak for the cluster: that of a follower to a call that only the leader accepts,
-                    // and a refusal that may come from a stranger.
+                    // Two kinds of `Final` error are not the cluster's answer, so another member is tried: a follower has refused a call
+                    // that only the leader accepts, or the refusal may come from a stranger.
                     CallFailure::Final(err @ Error::Apply(ApplyError::NotLeader)) if kind.is_for_leader => break (err, true),
                     CallFailure::Final(err) if self.may_be_stranger(connection, &err) => break (err, true),
                     CallFailure::Final(err) | CallFailure::Unauthorized(err) => return Err(err),
@@ -610,7 +610,7 @@ calls! {
     hash_kv(HashKvRequest) -> HashKvResponse: HASH_KV;
 }
 
-// The size of responses is not limited, because it depends on what the caller requested.
+// The size of responses is not limited, because it depends on the caller's request.
 
 fn kv(connection: MemberConnection) -> KvClient<AuthChannel> {
     KvClient::new(connection.channel).max_decoding_message_size(usize::MAX)

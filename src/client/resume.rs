@@ -1,4 +1,6 @@
-//! How watches resume. Nothing here does I/O or reads a clock.
+//! Lets a watch continue where it left off when its *source* fails or changes. A source serves the watch: it is a remote member, the member
+//! in this process, or a mirror's copy. Only watches at a remote member go through the `Engine`, which resumes them on a new stream.
+//! Nothing here does I/O or reads a clock.
 //!
 //! ```text
 //! Watcher ──> a member in this process, or a mirror's copy      sources that do not resume
@@ -12,8 +14,7 @@
 //! | `engine` | the watches of one client on one stream, and their move to the next stream |
 //!
 //! # Invariants
-//! - A watch has exactly one [`Cursor`]. It moves with the watch from source to source, and is all that a source needs to continue. A
-//!   *source* is whatever serves the watch: see the diagram.
+//! - A watch has exactly one [`Cursor`]. It moves with the watch from source to source, and is all that a source needs to continue.
 
 mod cursor;
 mod engine;

@@ -22,7 +22,7 @@ use quorate::{Config, Error};
 use super::output::{as_columns, print_result, printable};
 use super::progress::with_progress;
 
-/// The exit code of `import --check` if the move would be refused.
+/// The exit code of `import --check` if a server would refuse etcd's directory or one of its settings.
 const EXIT_REFUSED: u8 = 3;
 
 /// How long a restore looks for a cluster that still serves. It is short, because after a real loss every restore waits this long.
@@ -115,7 +115,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
     let cluster = Cluster::find(source)?;
     let mut config = store_config(dir, key_file);
     config.keep = keep;
-    // A variable that is set, but has yielded no key file, is empty.
+    // If there is no key file although one of these variables is set, that variable must be empty.
     for name in ["KV_BACKUP_KEY_FILE", "ETCD_BACKUP_KEY_FILE"] {
         if config.key_file.is_none() && std::env::var_os(name).is_some() {
             tracing::warn!("{name} is empty, so it does not encrypt the backup");
@@ -155,6 +155,7 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
             let log = if entries == 0 { String::new() } else { format!(" and {entries} entries of the log") };
             text.insert_str(0, &format!("restored {}{log}\n", restored.source.display()));
         }
+
         // Writing to a String cannot fail.
         if let Some(aside) = &restored.aside {
             let _ = writeln!(text, "the previous data is kept in {}", aside.display());

@@ -1,4 +1,7 @@
 //! `quorate test-server`: runs an in-memory cluster until a signal arrives, standard input is closed, or the parent process exits.
+//!
+//! Once the cluster serves, the command prints its *ready line*: a JSON object with the endpoints and the URL of the control API. With
+//! `--detach`, the command starts itself again in the background, and exits after it has passed on the ready line.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -28,7 +31,7 @@ pub fn run(command: TestServerCommand) -> Result<(), Error> {
     super::new_runtime("the main thread")?.block_on(serve(command, parent))
 }
 
-/// Runs the same command in a process group of its own, and relays its output up to the JSON line that says that it is ready.
+/// Runs the same command in a process group of its own, and relays its output up to the ready line.
 fn detach() -> Result<(), Error> {
     let failed = |error| super::failed("the detached server", &error);
     let mut args: Vec<_> = std::env::args_os().skip(1).collect();
@@ -45,7 +48,7 @@ fn detach() -> Result<(), Error> {
     drop(server);
 
     for line in BufReader::new(output).lines().map_while(Result::ok) {
-        // The line that says that the server is ready is the JSON object with the URL of the control API; see `serve`.
+        // The ready line is recognized by the URL of the control API; see `serve`.
         if serde_json::from_str::<serde_json::Value>(&line).is_ok_and(|ready| ready["control"].is_string()) {
             return print(&format!("{line}\n"));
         }

@@ -1,22 +1,21 @@
 //! Admission to the queued buffers, and the [`Ticket`] that tracks the memory of a read.
 //!
-//! A read often learns its size only as it goes, so it asks its ticket before it takes more memory. If the ticket cannot get that memory at
-//! once, the read drops everything that it holds, waits for a larger amount, and starts over.
-//!
-//! The size of the work decides how it is admitted:
+//! Each queued buffer (uploads, reads and so on) is a *part* of the memory pool. It has a *limit*, its share of the pool, and a [`Line`]
+//! with the queue of its waiters. Work asks for admission through the [`Account`] of its connection, and its size decides how it is
+//! admitted:
 //!
 //! | size | admission |
 //! |---|---|
 //! | *small*: up to [`SMALL_BYTES`] | never waits |
 //! | *modest*: up to [`MODEST_BYTES`](super::MODEST_BYTES) | may overtake larger waiters, by using a reserve beyond the limit |
-//! | larger | waits in the queue until its kind of buffer is below the limit |
+//! | larger | waits in the queue until its buffer, with the buffers that its data moves on to, is below the limit |
 //!
-//! Each kind of buffer (uploads, reads and so on) is a *part* of the memory pool. It has a *limit*, its share of the pool, and a [`Line`]
-//! with the queue of its waiters. The limit only delays work. The [*ceiling*](super::Ceiling) is the size at which the process would be
-//! killed. A read that would exceed the ceiling even if it ran alone is refused, because waiting cannot help.
+//! A read often learns its size only as it goes, so it asks its ticket before it takes more memory. If the ticket cannot get that memory at
+//! once, the read drops everything that it holds, waits for a larger amount, and starts over. A large read also takes its account's
+//! `read_overhead`: extra memory that it needs later, for example in the JSON gateway.
 //!
-//! An [`Account`] belongs to one connection. Its `read_overhead` is the extra memory that each large read of that connection needs later,
-//! for example in the JSON gateway.
+//! The limit only delays work. The [*ceiling*](super::Ceiling), the size at which the process would be killed, can refuse it: if a read
+//! would exceed the ceiling even when it runs alone, waiting cannot help.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -32,8 +31,9 @@ use crate::util::sync::lock;
 /// A request or a result up to this size never waits.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
 
-/// A read of unknown size starts over with a margin. A read below [`HUGE_BYTES`] waits for [`RETRY_FACTOR`] times the bytes that it had
-/// reached, but for at most [`HUGE_BYTES`]. A larger read adds half of the bytes that it had reached, and at least [`HUGE_MARGIN_MIN`].
+/// When a read of unknown size starts over, it waits for more memory than it had reached:
+/// - Below [`HUGE_BYTES`], it waits for [`RETRY_FACTOR`] times as much, but for at most [`HUGE_BYTES`].
+/// - A larger read adds half as much again, and at least [`HUGE_MARGIN_MIN`].
 const RETRY_FACTOR: usize = 8;
 const HUGE_MARGIN_MIN: usize = 16 << 20;
 

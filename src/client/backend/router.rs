@@ -1,6 +1,7 @@
 //! The backend of an embedded node's client. Calls go to the member in this process while it is healthy, and to other servers otherwise.
 //!
-//! The node replaces the [`Route`] when its member becomes unhealthy or recovers, and when the node's role changes.
+//! The [`Router`] holds the current [`Route`]: the node's member, whether calls use it, and a remote client of the other servers. The node
+//! replaces the route when its member becomes unhealthy or recovers, and when the node's role changes.
 //!
 //! # Invariants
 //! - A read in flight is repeated on the new route. A write in flight is not, because it may have been executed.

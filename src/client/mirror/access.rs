@@ -6,6 +6,9 @@
 //!
 //! A *copy* is the mirror's replica of the keys in memory. Its *public* revision is the newest one that the checks allow any caller to see.
 //!
+//! The checks run in the background, in [`keep_checked`]. A call asks [`LocalCopy::admit`] for the public revision. If the last check is
+//! outdated, `admit` requests a new one, and waits briefly for its result.
+//!
 //! # Invariants
 //! - A change is shown only after the store has allowed an anonymous read at that revision or later. Until then callers see an earlier
 //!   revision.

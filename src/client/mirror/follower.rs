@@ -1,8 +1,13 @@
 //! The task that keeps a mirror up to date.
 //!
-//! The mirror's reads go to a *source*: either a *copy* of the keys in memory, or the store of the member in this process. The task lists
-//! the keys for a new copy, and then watches them. A member's store updates itself, so there the watches only signal changes and progress.
-//! A new source is *installed* when reads switch to it.
+//! The mirror's reads go to a *source*: either a *copy* of the keys in memory, or the store of the member in this process. The task takes
+//! these steps:
+//! 1. It lists the keys for a new copy. A member's store needs no listing.
+//! 2. It watches the keys, and applies their changes to the copy. A member's store updates itself, so there the watches only signal changes
+//!    and progress.
+//! 3. It *installs* the new source, that is, switches reads to it, once that source has caught up with the previous one. After a restore,
+//!    it does not wait for that.
+//! 4. It starts over after an error, a compaction or a restore, and when the member in this process comes or goes.
 //!
 //! Each prefix has its own watch, because a user may lack permission for the keys between two prefixes. A revision is applied once every
 //! watch has reached it, through an event or a progress notification, so a transaction that spans prefixes appears atomically:

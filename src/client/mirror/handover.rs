@@ -1,8 +1,9 @@
-//! Keeps a mirror readable when it reads the store of the member in this process, and that member stops while its node keeps running.
+//! Keeps a mirror readable while its node's member is stopped.
 //!
-//! There may be no other server to fetch the keys from, as during a recovery. So the mirror copies them from the stopped member, which
-//! closes its files only afterwards. The copy is not updated: the task that updates the mirror replaces it as soon as it has another source
-//! of the keys.
+//! A mirror may read the store of the member in this process, instead of a copy. That member can stop while the node keeps running, and
+//! there may be no other server to fetch the keys from, as during a recovery. So the mirror copies the keys from the stopped member, which
+//! closes its files only afterwards. The copy is not updated: the mirror's follower task replaces it as soon as there is another source of
+//! the keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

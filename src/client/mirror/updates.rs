@@ -1,6 +1,5 @@
-//! Feeds a mirror's [`Changes`] with a listing of the mirror's *source*, and then with that source's events. The source is what the mirror
-//! reads: a copy of the keys in memory, or the store of the member in this process. When the mirror switches to another source, the new one
-//! is listed.
+//! Feeds a mirror's [`Changes`]. A mirror reads from a *source*: a copy of the keys in memory, or the store of the member in this process.
+//! This module lists that source, and then passes on its events. When the mirror switches to another source, the new one is listed.
 //!
 //! # Invariants
 //! - An update is returned only when reads of the mirror see it.

@@ -3,10 +3,13 @@
 //! The watch reads the mirror's *copy*, a replica of the keys in memory. The copy is *retired* when it stops receiving changes, and
 //! *invalidated* when a restore has made its history wrong. Callers may see it only up to its [*public* revision](super::access).
 //!
-//! The mirror itself ends a watch as compacted only after a restore. The watch moves to the store in three cases:
+//! When the copy cannot provide the next message, the watch moves to the store (the cluster behind the proxy), and continues there. That
+//! happens in three cases:
 //! - The copy's history no longer has the next revision, or that revision's previous values.
 //! - The copy is retired.
 //! - An event is not public.
+//!
+//! The exception is an invalidated copy: the watch then ends as compacted. The mirror reports a compaction in no other case.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -10,11 +10,14 @@
 //!
 //! # Purpose
 //! After a leader fails, there is no way to know which member will respond first, or how long the others will hang. Trying them in turn
-//! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
-//! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
-//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. If another member answers before the current one, its
-//! answer is held back for up to one more [`RETRY`], to see whether the current member answers too. If the current member does not, it is
-//! marked as *silent*, and the client's reads and watches leave it.
+//! would cost one timeout per unresponsive member. So they are tried concurrently, which is safe because renewing a lease twice is
+//! harmless.
+//!
+//! No member then delays another, and the lease is renewed at most [`RETRY`] after any member is able to renew it. So a session survives an
+//! election if the cluster recovers at least [`RETRY`] plus a round trip before the session is lost.
+//!
+//! If another member answers before the current one, its answer is held back for up to one more [`RETRY`], to see whether the current
+//! member answers too. If the current member does not, it is marked as *silent*, and the client's reads and watches leave it.
 //!
 //! # Invariants
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.

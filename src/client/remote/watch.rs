@@ -11,7 +11,8 @@
 //! | it breaks, or the server sends nothing while a watch is being created | the next member |
 //! | it is refused, up to [`REFUSALS_MAX`] times in a row; after that its watches fail | the next member |
 //! | its token is rejected | the same member, with a new token |
-//! | another member has answered a probe or lease renewal that its member has missed, or its member has fallen behind | that other member |
+//! | its member is *silent*: it has missed a health probe or a lease renewal that another member has answered | that other member |
+//! | its member has fallen behind (see below) | the member that has served the read |
 //! | the store was replaced | the current member |
 //!
 //! # Members that fall behind

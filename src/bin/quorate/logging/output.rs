@@ -1,8 +1,10 @@
 //! One output of the log: a queue, and a thread that writes it. A pipe that is not read, or a disk that hangs, blocks only that thread.
 //!
-//! The queue and the thread are those of `tracing-appender`. This module adds what that lacks: a limit in bytes, a count that includes
-//! failed writes, and a flush. `tracing-appender` has a flush of its own, which runs when its guard is dropped. This module never drops the
-//! guard, because that flush gives a slow reader only a second, and reports a full queue with `println!`, which may block or panic.
+//! The queue and the thread are those of `tracing-appender`. This module adds three things: a limit in bytes, a count of dropped lines that
+//! includes failed writes, and a flush.
+//!
+//! `tracing-appender` has a flush of its own, which runs when its guard is dropped. This module never drops the guard, because that flush
+//! gives a slow reader only a second, and reports a full queue with `println!`, which may block or panic.
 //!
 //! # Invariants
 //! - Each line is either written or counted as dropped.
