@@ -1,5 +1,8 @@
 //! The tasks and timers of a client. A client's calls may be polled on any executor, and may outlive its tokio runtime.
 //!
+//! So a call uses a `Task` to run work on the client's runtime, and `Timers` to sleep or to time out. `RuntimeShutdown` tells the timers
+//! that the runtime is about to end. Their waits then fail with `Stopped` instead of panicking.
+//!
 //! # Invariants
 //! - A caller may stop polling a future at any point, for any time. A stalled future must not hold anything shared, such as a lock, a
 //!   pinned revision or a connection's flow-control window. So work that needs a shared resource runs in a [`Task`], and the caller's

@@ -1,4 +1,7 @@
-//! Sessions: a lease that is renewed, and a notification before it can expire.
+//! Sessions. A session keeps a lease alive for locks and elections, and notifies its owner before the lease can expire.
+//!
+//! `Client::session` grants the lease, and starts a background task that renews it. If no renewal succeeds in time, the session is *lost*,
+//! and `Session::lost` returns. A lost session stays lost.
 //!
 //! # Notification
 //! Locks and leaderships are lost when their lease expires, and other sessions may then acquire them. No member lets the lease expire
@@ -14,9 +17,9 @@
 //! begins right after a renewal. A longer TTL survives longer failures.
 //!
 //! # Restores
-//! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost at the end of its
-//! [epoch](super::epoch), and its lease is left to expire with those keys. After each renewal, its [`audit`] compares the keys of its locks
-//! with the store, which finds the restores that give no other sign.
+//! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost when the client notices a restore,
+//! which ends the client's [epoch](super::epoch). The lease is then left to expire with those keys. Some restores give no other sign than
+//! changed keys. To find those, the session's [`audit`] compares the keys of its locks with the store after each renewal.
 //!
 //! # Foreign leases
 //! A member's Lock and Election services act for clients that renew their leases themselves. A [session for such a

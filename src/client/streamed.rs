@@ -1,4 +1,7 @@
-//! Implements `Stream`, and the pause after an error, for types whose primary interface is a cancel-safe `async fn next`.
+//! Turns a type with a cancel-safe `async fn next` into a `Stream`, and adds a pause after each error.
+//!
+//! Such a type implements `ItemSource`. `Streamed` wraps the source, and offers both `next` and `poll_next`. A public type such as
+//! `Watcher` holds a `Streamed`, and gets its `Stream` implementation from the macro `impl_stream!`.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -24,7 +27,7 @@ struct Paced<S> {
 
 impl<S: ItemSource> Paced<S> {
     async fn next(&mut self) -> Result<Option<S::Item>> {
-        // A source may have its next item, or its end, ready every time.
+        // Yield to other tasks now and then, because a source that is always ready would otherwise starve them.
         tokio::task::coop::consume_budget().await;
         self.pause.wait(&self.timers).await;
         self.source.next_item().await.inspect_err(|_| self.pause.record_error())
@@ -56,7 +59,8 @@ impl<S: ItemSource> Streamed<S> {
         self.exclusive().next().await
     }
 
-    /// Cancels any pending call, and wakes the task that polled it.
+    /// Borrows the source directly. A call that `poll_next` has left pending shares the source, so that call is cancelled first, and the
+    /// task that polled it is woken.
     fn exclusive(&mut self) -> &mut Paced<S> {
         if let Some(waker) = self.waker.take() {
             self.pending = InFlight::default();

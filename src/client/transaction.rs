@@ -5,7 +5,9 @@
 //!
 //! # Unknown outcomes
 //! If the response to a commit is lost, the written keys cannot reveal the outcome: another client may have written the same values, and
-//! the request may still be in flight. Two additional keys, `FENCE` and `MARKER`, settle the outcome:
+//! the request may still be in flight. So the client *settles* the outcome with two additional keys. Each commit writes its own id to
+//! `MARKER`, whose history thus shows whether the commit was applied. Each commit also requires `FENCE` to be unchanged, so a write to that
+//! key keeps a commit in flight from being applied later:
 //!
 //! ```text
 //! commit    if the reads and FENCE are unchanged: the writes, and MARKER = a random id

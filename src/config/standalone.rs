@@ -1,4 +1,5 @@
-//! The settings that only the binary acts on, and that its server does not see.
+//! The settings of a standalone member that are not in its server's `Config`, because only the binary acts on them: automatic bootstrap and
+//! restore, backups, and the root password.
 
 use std::fmt;
 use std::path::PathBuf;

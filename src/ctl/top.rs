@@ -1,4 +1,7 @@
-//! The report of `quorate top`: the samples of all members, merged and ranked.
+//! The report of `quorate top`, which shows where a cluster's load comes from.
+//!
+//! All members record their load for the same duration; each result is a *sample*. The samples are merged into two tables: one by client
+//! connection, and one by method and key prefix. Each table is then ranked, and cut to its top rows.
 //!
 //! A row ranks by its share of the *volume* or by its share of the time, whichever is larger, so a client that dominates either has a row.
 //! The volume (`Load::weight`) is the bytes transferred, plus a fixed amount for each request, watch, event and deleted key.

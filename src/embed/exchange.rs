@@ -1,7 +1,7 @@
 //! The exchange between two nodes: each tells the other its address, its report and its view of the cluster.
 //!
-//! - *Report*: a node's description of itself. It includes the node's *verdicts* on other clusters, and the *claims* of clusters that would
-//!   replace its own; see the [rule](crate::recovery::rule).
+//! - *Report*: a node's description of itself. It includes the node's *verdicts* on other clusters under the recovery
+//!   [rule](crate::recovery::rule), and the older clusters that stop its own cluster's writes.
 //! - *View*: a list of the cluster's servers.
 //! - *Record*: the facts that each node stores outside the Raft log, such as the CA and the removed nodes.
 //! - *Unbound* node: one without a cluster.

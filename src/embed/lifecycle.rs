@@ -599,9 +599,9 @@ impl Supervisor<'_> {
     /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
     /// records a departure.
     ///
-    /// That task records departures only while `set_outdated(true)` is in effect. An answer after the wait thus does not count, because an
-    /// operator may have put the data back by then. An unsupervised node never sets the flag, so it departs only if its server was
-    /// replaced.
+    /// That task records `Departure::Outdated` only while `set_outdated(true)` is in effect. An answer after the wait thus does not count,
+    /// because an operator may have put the data back by then. An unsupervised node never sets the flag, so it departs only if its server
+    /// was replaced.
     async fn wait_for_verdict(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);

@@ -2,6 +2,9 @@
 //! queue, in which the session has at most one key. That key is *held* from entering the queue until leaving it, even while it waits, and
 //! *released* once its deletion is confirmed.
 //!
+//! An *epoch* is the time between two replacements of the store; sessions are lost when it ends. A restore with a *bump* raises the store's
+//! revision, and compacts all history.
+//!
 //! A renewal shows only that the lease exists. Its keys can still differ from the session's locks:
 //!
 //! | the store has | cause | action |
@@ -9,13 +12,11 @@
 //! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
-//! | an older value of a watched key | a restore, even one with a bump (see below) | end the epoch |
+//! | an older value of a watched key | a restore, even one with a bump | end the epoch |
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
-//! An *epoch* is the time between two replacements of the store; sessions are lost when it ends. A restore with a *bump* raises the
-//! store's revision, and compacts all history. A key is *unsettled* if a request for it had an unknown outcome or its deletion has failed,
-//! so that it may exist without an owner.
+//! A key is *unsettled* if a request for it had an unknown outcome, or if its deletion has failed. Such a key may exist without an owner.
 //!
 //! Each audit reads the held keys that no audit has seen yet, and the newest of the keys already seen. That is enough, because a restore
 //! that loses an older key also loses the newest. If any key was released or is unsettled, the audit also lists the keys of the

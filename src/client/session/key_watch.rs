@@ -1,7 +1,6 @@
 //! Waits until a key is deleted or changed. Locks, candidacies and registrations use this to notice that they have lost their key, or that
 //! a key in their way is gone.
 //!
-//!
 //! The wait is a loop: read the key, then watch it from the revision of that read.
 //! - If the watch ends without a change, the loop starts again after a delay.
 //! - If the watch stays open but is cut off from the store, `poll_while` reads the key every 2 s. When it sees a change, the loop starts

@@ -1,7 +1,10 @@
-//! Surveys all nodes of a cluster for a recovery.
+//! Surveys all nodes of a cluster for a recovery, and collects their answers in a `Census`.
 //!
 //! A *survey* asks each node for its state, and optionally for its *sources*: the data from which it could rebuild the cluster, such as its
 //! server's log or a backup. A node that belongs to no cluster is *unbound*.
+//!
+//! `Admin::survey` asks the given URLs concurrently. A survey of the sources also asks every further node that an answer names. Finally,
+//! the answers from nodes of other deployments are discarded. `Census::decide` derives the recovery's next step from the remaining answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

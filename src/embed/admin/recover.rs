@@ -6,6 +6,13 @@
 //! - *Survey*: asking the nodes for their state and sources. A `Census` holds the answers.
 //! - *Unbound* node: one without a cluster.
 //!
+//! A recovery takes two calls. `Admin::plan_recovery` surveys the nodes, and returns a plan for the operator to confirm. `Admin::recover`
+//! then runs the driver, which calls the transport, `Nodes`, for each step:
+//! 1. `replan` surveys the nodes again, so that the driver can check that the plan still holds.
+//! 2. `order` tells the builder to rebuild the cluster. If the chosen side still has a quorum, it tells that side to replace the others.
+//! 3. `observe` polls the nodes until the resulting cluster serves, and has that cluster invite the remaining nodes.
+//!
+//! If a recovery has already begun, there is nothing to order, and the driver only observes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -4,6 +4,10 @@
 //! it. If a quorum has merely replaced the node's server, the copy holds only the server's data. If the node has left its cluster, or its
 //! server's data was rolled back or lost, the copy also has the node's [state file](super::state_file).
 //!
+//! The move takes two steps, so that it can resume after a crash. `move_to_staging` *stages* the data: it collects it in a temporary
+//! directory. `keep_staged` then renames that directory to `removed-<time>/`, and deletes obsolete copies. A recovery finds the servers in
+//! the copies with `former_servers`.
+//!
 //! # Invariants
 //! - A copy is deleted only after a quorum of the same cluster has replaced this node's server several more times.
 //! - A copy with a state file may be the last remaining data of its cluster, and is never deleted. Neither is a copy whose identity cannot
@@ -61,7 +65,8 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str, node: N
     let after_newest = older.last().and_then(|last| last.checked_add_signed(TimeDelta::milliseconds(1)));
     let mut time = after_newest.map_or(now, |next| next.max(now));
 
-    // An interrupted call may have renamed only the log. The data must then get the same name, because the log is found by that name.
+    // An interrupted call may have renamed only the log. The data must then get the same name, because the log is found by that name. Such
+    // a log is *unpaired*: it is newer than every copy in `dir`, and belongs to the node that owned the staged data.
     if let Some(logs) = logs.filter(|logs| !logs.join(STAGING).exists()) {
         let owner = if_usable(state_file::read(&dir.join(STAGING)))?.flatten().map_or(node, |(owner, _)| owner);
         let is_unpaired = |time: &NaiveDateTime| Some(time) > older.last() && logs.join(name(time)).join(owner.to_string()).exists();

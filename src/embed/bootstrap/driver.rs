@@ -1,9 +1,12 @@
 //! Runs a node's [`PaxosNode`]: its timer, its messages and its disk, and the log lines that name the missing nodes.
 //!
-//! One task owns the `PaxosNode` and carries out its effects in order: it saves the state, waits for the disk, and only then sends or
-//! responds. When the disk fails the driver exits with the error, because the state in memory may be ahead of the disk and must no longer
-//! be used. The exception is a change that the cluster has already made to its servers or to this node's role: it takes effect even if
-//! saving it fails.
+//! `Driver` is the handle of one task, `Core`, which owns the `PaxosNode`. The task passes it each tick, request and response, and carries
+//! out the resulting effects in order: it saves the state, waits for the disk, and only then sends or responds. The rest of the node sees
+//! the outcome as a `BootstrapProgress`.
+//!
+//! When the disk fails the driver exits with the error, because the state in memory may be ahead of the disk and must no longer be used.
+//! The exception is a change that the cluster has already made to its servers or to this node's role. Such a change takes effect even if it
+//! cannot be saved.
 //!
 //! A node that has no cluster is *unbound*, and *greets* the entries of `JOIN`: it sends them `Hello`, to learn which nodes are there. The
 //! driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.

@@ -1,4 +1,4 @@
-//! Describes what a node without a cluster is waiting for.
+//! Builds the message that says why a node has no cluster yet.
 
 use super::paxos::{EntryStatus, PaxosNode};
 

@@ -1,7 +1,9 @@
-//! The ledger in the [cluster record](super::record): the credentials that operators were given, and the revocations that are still needed,
-//! both of credentials and of the certificates of removed nodes.
+//! Maintains the *ledger*, the part of the [cluster record](super::record) that tracks issued and revoked certificates.
 //!
-//! *Credentials* are a client certificate from the cluster's CA. Each node stores a copy of the ledger, and the nodes merge their copies.
+//! *Credentials* are a client certificate that the cluster's CA has issued to an operator. The ledger has an entry for each of them, which
+//! also says whether they are revoked. It also has entries that revoke the certificates of removed nodes. Each node stores a copy of the
+//! ledger, and the nodes merge their copies.
+//!
 //! Each CA has a *generation* number, which grows with each rotation.
 //!
 //! # Invariants

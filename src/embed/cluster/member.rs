@@ -1,10 +1,13 @@
 //! The server of a node: its configuration and ids, derived from the bootstrap decision.
 //!
-//! Member and cluster ids are derived from the peer URLs and the cluster's token (etcd's `initial-cluster-token`, not `KV_TOKEN`), by the
-//! scheme of the first release ([`IdScheme::Sha256`] explains why). The token is the id of the bootstrap decision, which is unique. So the
-//! derived ids are unique too, and every *founder* (a server that the decision names) can compute the ids of all founders. A wiped node
-//! cannot obtain its predecessor's member id at the same address: its node id is not a founder's, so it becomes a client. A server that was
-//! promoted later has a random member id, which the membership maps to its node id.
+//! The *decision* is the outcome of the bootstrap: a unique id, and the *founders*, which are the cluster's first servers.
+//!
+//! The founders' member ids and the cluster id are derived from the peer URLs and the cluster's token (etcd's `initial-cluster-token`, not
+//! `KV_TOKEN`), by the scheme of the first release ([`IdScheme::Sha256`] explains why). The token is the decision's id. So the derived ids
+//! are unique too, and every founder can compute the ids of all founders.
+//!
+//! A founder whose disk was wiped cannot regain its member id, even at the same address: it has a new node id, which the decision does not
+//! name, so it becomes a client. A server that was promoted later has a random member id, which the membership maps to its node id.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,12 @@
-//! The cluster record: the cluster's origin, its CA, the nodes that were removed, the *ledger* of [credentials](super::credentials) and
-//! revocations, and the older clusters that this cluster has discovered. An older cluster with the same `JOIN` list stops this cluster's
-//! writes, until an operator *dismisses* the older one with `quorate node resume`.
+//! The *cluster record*: the facts about a cluster that each node stores outside the Raft log. It holds:
+//! - the cluster's *origin*: when it was created, and whether by a restore;
+//! - its CA, and the nodes that were removed;
+//! - the *ledger* of [credentials](super::credentials) and revocations;
+//! - the older clusters that this cluster has discovered. An older cluster with the same `JOIN` list stops this cluster's writes, until an
+//!   operator *dismisses* the older one with `quorate node resume`.
 //!
-//! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
-//! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
+//! The record is not in the Raft log because nodes need these facts before they can reach the store, and because the CA's key must stay out
+//! of backups. Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
 //! differ.
 //!
 //! A CA is an *authority* in the code. A *rotation* replaces it with a CA whose *generation* number is one higher.

@@ -1,7 +1,9 @@
-//! Holds back the readiness of a node that has started on the machine of a server, until it votes in that server's place.
+//! Keeps a node from reporting that it is ready during a *succession*: the node has started on the machine of a dead server, and is due to
+//! be promoted in that server's place.
 //!
 //! The node can use the store at once, as a client. But a rolling restart takes readiness as its signal to stop the next server, and
-//! stopping that server before this node votes would end the quorum.
+//! stopping that server before this node votes would end the quorum. So the node is not ready until it votes, or until the succession has
+//! failed.
 
 use std::time::Duration;
 

@@ -1,8 +1,11 @@
-//! The number of servers that a cluster should have.
+//! Computes the number of servers that a cluster should have.
 //!
-//! It is the configured number, until the cluster is grown beyond that or shrunk by an operator. The servers then store a [`ServerTarget`],
-//! which holds until `KV_SERVERS` changes, and pass it on in their reports. The target is kept out of the cluster record, the other facts
-//! that nodes share. Servers compare a hash of that record, which earlier releases must be able to reproduce.
+//! At first this is the number that `KV_SERVERS` asks for. An operator may then grow the cluster beyond that number, or shrink it. The
+//! servers store the new number as the *target*, a [`ServerTarget`], and pass it on in their reports to other nodes. A target applies until
+//! `KV_SERVERS` changes.
+//!
+//! The target is not part of the *cluster record*, which holds the other facts that nodes share. The reason is that servers compare a hash
+//! of that record, and earlier releases must be able to reproduce the hash.
 //!
 //! # Invariants
 //! - The number is never below an explicit `KV_SERVERS`.

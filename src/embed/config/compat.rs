@@ -2,7 +2,7 @@
 //!
 //! - Releases 0.1.0 to 0.1.2 kept a byte order mark, whitespace and quotes around a value, and applied YAML's conversions to the values of
 //!   a file. That *former reading* still applies where a node's data or its cluster depends on it; see [`Former`].
-//! - Release 0.1.0 called `promote_timeout` `enlist_timeout`.
+//! - In release 0.1.0, the name of `promote_timeout` was `enlist_timeout`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,7 +26,8 @@ pub(super) enum Former {
 }
 
 impl Former {
-    /// Returns a warning for the operator if the reading `former` applies instead of `meant`. `spelled` is the setting's name.
+    /// Decides between a value's former reading, `former`, and its current reading, `meant`. Returns a warning for the operator if the
+    /// former reading applies, and `None` otherwise. `spelled` is the setting's name.
     pub(super) fn warning(self, spelled: &str, former: &str, meant: &str) -> Option<String> {
         let remedy = match self {
             Former::Path if former != meant && Path::new(former).exists() => "stop the node, and rename the file",

@@ -1,5 +1,5 @@
-//! Stands in for the reports (a node's description of itself) that releases 0.1.0 and 0.1.1 do not send, and for fields that the reports of
-//! later ones lack.
+//! Fills the gaps in the *reports* of earlier releases. A report is a node's description of itself. Releases 0.1.0 and 0.1.1 send none, and
+//! the reports of some later releases lack fields.
 
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
 use crate::embed::cluster::context::NodeContext;

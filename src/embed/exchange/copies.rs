@@ -1,4 +1,4 @@
-//! Applies the [rules for copies](identity) to the messages of other nodes.
+//! Detects that two processes run with one node id, by applying the [rules for copies](identity) to the messages of other nodes.
 //!
 //! - *Run*: one start of a node, with a random *session* id.
 //! - *Twins*: two simultaneous runs with one node id, because the node's directory was copied.
@@ -6,6 +6,12 @@
 //! - *Copy*: the twin that runs on the copied directory.
 //! - A response that names the holder *accuses* the requester of being a copy.
 //!
+//! A node can learn of twins in three ways:
+//! - A message comes from a new run of another node. `other_process_of` checks whether a twin still answers at that node's last known URL.
+//! - A response accuses this node. `consider_accusation` decides whether to believe it.
+//! - A response carries this node's own id. `meet_twin` decides whether this node gives up the id.
+//!
+//! A node that turns out to be the copy records `Departure::Copied`, which makes it start over as a new node.
 
 use std::time::Duration;
 

@@ -1,15 +1,11 @@
-//! The checks in which a node asks the other nodes before it starts its server or joins a cluster:
-//! - [`run`] finds out whether a server's directory is outdated, or a copy of another node's.
-//! - [`confirm_successor`] holds back a restored cluster while the cluster that it replaces may still run.
-//! - [`other_successor`] finds another cluster for a node that cannot reach the one that it was told to join.
+//! The checks in which a node asks the other nodes before it starts its server or joins a cluster. A cluster that was restored to replace
+//! another is the *successor*, and the other is its *predecessor*. In the order of a start:
+//! 1. [`confirm_successor`] holds back a successor while its predecessor may still run.
+//! 2. [`other_successor`] finds another cluster for a node that cannot reach the successor that it was told to join.
+//! 3. [`run`], once the node has its cluster, finds out whether a server's directory is outdated, or a copy of another node's.
 //!
-//! A cluster that was restored to replace another is the *successor*, and the other is its *predecessor*.
-//!
-//! The server's *arbiter* applies the [recovery rule](crate::recovery::rule) to other clusters, and runs the checks of a start in the order
-//! of the [lifecycle](crate::recovery::lifecycle). The rule compares *profiles*, the servers' descriptions of themselves and their logs,
-//! and its result is a *verdict*.
-//!
-//! A check returns no result. If the node has to leave its role, the code that handles another node's answer records a *departure*.
+//! The first and the third check return no result. If the node has to leave its role, the code that handles another node's answer records a
+//! *departure*.
 //!
 //! In [`run`], two kinds of server get the full check, which polls the other servers and `JOIN`:
 //! - A server that may run on a copied directory, because its address has changed, or another process with its id answers at its own URL.
@@ -18,6 +14,10 @@
 //!
 //! Any other server that restarts only asks whether a recovery has replaced its cluster, because a majority that returns together would
 //! accept writes too. The wait is short, and silence lets the server start: a restart needs no network.
+//!
+//! A server leaves the decisions about other clusters to its *arbiter*. The arbiter runs the checks of a start in the order of the
+//! [lifecycle](crate::recovery::lifecycle), and applies the [recovery rule](crate::recovery::rule). That rule compares *profiles*, the
+//! servers' descriptions of themselves and their logs, and its result is a *verdict*.
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};

@@ -1,7 +1,9 @@
 //! The local etcd endpoint of a node with a mirror: the port `KV_CLIENT_PORT` on loopback.
 //!
-//! It is a [proxy](crate::proxy) over the node's client and its mirror, and outlives every change of role. Only a server whose own address
-//! is that loopback address takes the port over. The endpoint admits the same clients as the store:
+//! It is a [proxy](crate::proxy) over the node's client and its mirror, and outlives every change of role. The exception is a node whose
+//! server itself listens at that loopback address: the server takes the port over while it runs.
+//!
+//! The endpoint admits the same clients as the store:
 //!
 //! | store | callers need | the endpoint presents |
 //! |---|---|---|

@@ -4,6 +4,10 @@
 //! The client's *router* sends each call to this node's server or to the other servers. The client's *gate* fails calls at once while the
 //! probes show that they cannot succeed. A *supervised* node changes between client and server by itself; any other node changes its role
 //! only when its host restarts it. A node with a mirror serves etcd's API to its own machine, at the *local endpoint*.
+//!
+//! For each role, the lifecycle calls `connect` once the node has a cluster, then `open_mirror`, and then `publish` to announce the role
+//! and its server. The first `publish` completes the host's start. `withdraw_server` takes a server out of use before it is closed, and
+//! `close` ends the outputs when the node stops.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

@@ -1,5 +1,12 @@
 //! The parts of a node in one role: its directory, the bootstrap driver, the peer port, and a server.
 //!
+//! For each role, the lifecycle creates a new `NodeParts`, and calls its methods in this order:
+//! 1. `open` locks the directory, and starts the driver, which searches for the cluster.
+//! 2. `open_port` opens the peer port, and `join` waits until the node belongs to a cluster.
+//! 3. `start_server` starts the server, if the role has one. `start_backups` and `run_tasks` follow.
+//! 4. `close` closes the parts when the role ends.
+//!
+//! The comments below use these terms:
 //! - *Record*: the cluster facts that a node stores outside the Raft log, such as the CA.
 //! - *Arbiter*: decides what a server does on meeting another cluster.
 //! - *Departure*: ends the node's role. A task sets one when the node cannot keep that role.

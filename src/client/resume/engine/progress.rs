@@ -1,8 +1,10 @@
-//! The progress requests of a stream.
+//! Paces and counts the progress requests of one watch stream.
 //!
-//! A server answers for all watches of the stream at once, and drops the request while any of them is catching up. Responses do not name
-//! their request. So the client asks for progress once at a time, and repeats that request until some response arrives. Each repetition
-//! counts as a request that was sent.
+//! A server answers a progress request for all watches of the stream at once, and drops the request while any of them is catching up. So
+//! the client keeps a single request open, and repeats it with a backoff until some response arrives.
+//!
+//! A response does not name its request. So the client counts the requests, including each repetition, and the responses. From these
+//! counts, `horizon` tells which responses are recent enough to cover a new watch.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
-//! Handles the server's responses: confirmations, cancellations, events and progress.
+//! Handles the server's responses on a watch stream: confirmations, cancellations, events and progress.
+//!
+//! The *driver*, the task that owns the stream, passes each response to `Engine::receive`. That method updates the watch's *cursor* (its
+//! position and the history that it has seen), and queues messages for the caller in the watch's *inbox*. It returns a `Reaction`, which
+//! tells the driver what to do next.
 //!
 //! # The revisions of an open watch
 //! A resumed watch asks the server to *replay* revisions that it has already passed. An event among them that the watch has never seen

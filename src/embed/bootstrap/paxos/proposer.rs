@@ -1,7 +1,15 @@
 //! The proposer: proposes a cluster once enough listed nodes are ready, and drives the proposal to its decision.
 //!
 //! *The list* is the JOIN list, and an *entry* is one of its addresses, identified by its index `at`. A node is *ready* if it has answered
-//! that it has no cluster and the same list. It is *eligible* if it may become a server.
+//! that it has no cluster and the same list. It is *eligible* if it may become a server. A *decision* is the value that Paxos agrees on:
+//! the id of a new cluster, and its first servers.
+//!
+//! 1. `tick_proposer` waits until enough nodes are ready, and until it is this node's turn.
+//! 2. `propose` saves a new ballot, and sends `Prepare`.
+//! 3. Once a quorum has promised, `check_promises` picks the decision, and sends `Accept`.
+//! 4. Once a quorum has accepted, `check_accepted` joins the new cluster, and announces it with `Decided`.
+//!
+//! After a refusal or a timeout, the node pauses, and starts again at step 1.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +58,7 @@ impl PaxosNode {
         };
         let since = *self.ready_since.get_or_insert(self.now);
         let turn = since + rank * RANK_TICKS * self.stretch();
-        // `quiet_until` is the end of the pause after a failed proposal.
+        // `quiet_until` is the end of the pause after a failed proposal, or after a request for another node's proposal.
         if self.now >= turn && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
     }
 
