@@ -179,8 +179,8 @@ struct Hooks {
     standalone: Option<StandaloneHooks>,
 }
 
-/// A member that has started, and a guard that stops it when dropped. The caller disarms the guard on receipt, so the member stops only if
-/// the caller has cancelled the start.
+/// A member that has started, and a guard that stops it when dropped. `launch` disarms the guard on receipt, so the guard stops the member
+/// only if the future of `launch` has been dropped.
 type Started = (Arc<Running>, DropGuard);
 
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.
@@ -382,7 +382,7 @@ fn spawn(
             Ok(runtime) => runtime.block_on(run(config, hooks, &cancel, &origin, &mut started)),
             Err(err) => Err(Error::io("create the runtime of", &name, err)),
         };
-        // `run` takes `started` once the member serves. If `started` is still here, an error is a failure to start, and goes to `launch`.
+        // `run` takes `started` once the member serves. If `started` is still `Some`, an error is a failure to start, and goes to `launch`.
         // Any other outcome is the result of the shutdown. Either receiver may be gone.
         match (started, ended) {
             (Some(started), Err(err)) => drop(started.send(Err(err))),
@@ -405,9 +405,9 @@ async fn run(
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Started>>>,
 ) -> Result<Shutdown> {
-    // A start can be cancelled in two degrees. `given_up` ends the waits for other members, and `is_aborted` also interrupts a state
-    // transfer. Both hold if the start is *abandoned*: the caller has dropped its future, and with it the receiver of `started`. They
-    // differ only for a node, which has a separate token for the abort.
+    // Two conditions cancel a start: `given_up` ends the waits for other members, and `is_aborted` also interrupts a state transfer. They
+    // differ only for a node, which has a separate token for the abort. Both hold if the start is *abandoned*: the caller has dropped its
+    // future, and with it the receiver of `started`.
     let is_abandoned = || started.as_ref().is_none_or(oneshot::Sender::is_closed);
     let given_up = || cancel.is_cancelled() || is_abandoned();
     let is_aborted = || node.as_ref().map_or(cancel, |node| &node.abort).is_cancelled() || is_abandoned();

@@ -32,7 +32,7 @@ pub(super) const SCRATCH_PREFIX: &str = "quorate-scratch-";
 /// How much of a log is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Replay {
-    /// As with `--force-new-cluster`.
+    /// Every entry, committed or not, as with `--force-new-cluster`.
     All,
     /// Up to the last entry that is known to be committed. In a single-member cluster, the whole log counts as committed.
     Committed,
@@ -102,7 +102,7 @@ impl OfflineState {
             // this state, before it could purge its old log, and there is nothing to replay.
             return Ok(None);
         }
-        // A member purges only entries that its state has stored, so here the log is not at fault.
+        // A member purges only entries that its state has stored. If the state lacks a purged entry, the error therefore blames the state.
         if let Some(purged) = ends.purged.filter(|purged| purged.index >= next) {
             let what = format!("the state lacks the entries {next} to {}, which were purged from the log", purged.index);
             return Err(Error::Corrupt { path: self.path.clone(), offset: None, what });

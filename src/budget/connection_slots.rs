@@ -16,12 +16,12 @@ use crate::util::sync::lock;
 /// The smallest total at which every kind has its reserved slots.
 pub(crate) const SLOTS_MIN: usize = 64;
 
-/// A kind of caller.
+/// A kind of caller, which depends mainly on the port that it has connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Client,
     Peer,
-    /// The ports for metrics and health, which are open to anyone.
+    /// A caller on the ports for metrics and health, which are open to anyone.
     Monitoring,
     /// A caller on a node's peer port that lacks the cluster's certificate.
     Uncertified,
@@ -69,7 +69,7 @@ impl ConnectionSlots {
 
     fn free_beside(&self, taken: &[usize; PORTS], port: Port) -> usize {
         let own = port as usize;
-        // Each other kind blocks the slots that it holds, and at least its reserved ones.
+        // Each other kind blocks the slots that it holds or its reserved slots, whichever are more.
         let of_others: usize = (0..PORTS).filter(|kind| *kind != own).map(|kind| taken[kind].max(self.reserved[kind])).sum();
         self.total.saturating_sub(of_others).min(self.most[own]).saturating_sub(taken[own])
     }

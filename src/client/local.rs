@@ -1,7 +1,8 @@
 //! The connection of in-process clients to their member, which does not keep the member alive.
 //!
 //! A *host*, the program that embeds the member, may keep a client, a watcher, a mirror or a backup long after the shutdown. None of them
-//! owns anything of the member. They reach it through a [`LocalBackend`], and reach their own state through a `Kept` handle:
+//! owns anything of the member. They reach the member through a [`LocalBackend`]. Even the state of a watch or a backup stays with the
+//! member, and is reached through a `Kept` handle:
 //!
 //! ```text
 //! Server --owns--> Anchor --owns--> the member, and the state of each watch and backup
@@ -146,7 +147,7 @@ impl LocalBackend {
         self.link.stopping.cancelled().await;
     }
 
-    /// Calls `live` with the member or, if the member is gone, `last` with its last status.
+    /// Calls `live` with the member or, if the member is gone, `last` with its last status. Returns the default if no status was stored.
     pub fn inspect<T: Default>(&self, live: impl FnOnce(&Api) -> T, last: impl FnOnce(&LastKnown) -> T) -> T {
         match self.link.anchored.upgrade() {
             Some(anchored) => live(&anchored.api),

@@ -117,6 +117,7 @@ impl Namespace {
 
     // ---- Responses
 
+    /// Removes the prefix. A key outside the namespace is returned unchanged.
     pub fn strip(&self, key: &Bytes) -> Bytes {
         if key.starts_with(&self.0) { key.slice(self.0.len()..) } else { key.clone() }
     }

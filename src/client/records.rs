@@ -87,7 +87,7 @@ impl<T: DeserializeOwned, S> Records<T, S> {
         Ok(Record { name, value, mod_revision: kv.mod_revision, lease: kv.lease })
     }
 
-    /// Decodes an event of the prefix into the record's name and its new state.
+    /// Decodes an event of the prefix into the record's name and its new state, which is `None` for a deletion.
     pub fn decode_event(&self, event: &WatchEvent) -> Result<(String, Option<Record<T>>)> {
         Ok((self.name_of(&event.kv.key)?, (event.kind == EventKind::Put).then(|| self.decode(&event.kv)).transpose()?))
     }
@@ -214,7 +214,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         Ok(())
     }
 
-    /// Deletes a record when the transaction commits. If it is outside the transaction's namespace, the commit fails.
+    /// Deletes a record when the transaction commits. If the record is outside the transaction's namespace, the commit fails.
     pub fn delete_in(&self, transaction: &Transaction, name: &str) {
         match self.key_in(transaction.namespace(), name) {
             Ok(key) => transaction.delete(key),

@@ -6,15 +6,15 @@
 //! # Elections
 //! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and a member
 //!   with a problem, such as a stalled disk, must stand last.
-//! - During its *leader lease*, openraft refuses all candidates. The lease is set to an hour, because a leader refuses writes once its
-//!   lease has expired. But a voter that has lost its connection to the leader must vote at once. So that voter ends the lease with a
-//!   transfer notice that names no transferee (`Election::end_lease`). openraft offers no other way to end a lease. No read relies on the
-//!   lease.
+//! - openraft has a *leader lease*: a voter refuses all candidates until the lease expires, and a leader refuses writes afterwards. The
+//!   lease is set to an hour, so that writes are not refused. No read relies on it.
+//! - A voter that has lost its connection to the leader must vote at once. It therefore ends the lease by giving openraft a notice of a
+//!   leadership transfer that names no transferee (`Election::end_lease`). openraft offers no other way to end a lease.
 //! - A transfer's vote request overrides the voter's lease, whichever leader authorized it. The wire format has only a flag for a transfer,
 //!   and does not name that leader.
-//! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. If a voter is
-//!   already in a later term, its grant is returned as a refusal, because earlier releases grant pre-votes whatever their term
-//!   (`rpc::vote`).
+//! - `MemberClient::pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. The
+//!   exception is a voter that has already reached the proposed term. Its answer is returned as a refusal, so that openraft adopts its
+//!   term. This applies even to a grant, which earlier releases give whatever their term (`rpc::vote`).
 //! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it would never finish a
 //!   round, so it counts the grants itself (`Election::pre_vote`).
 //! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft has no call for this, except for a
@@ -28,8 +28,8 @@
 //!   committed (`MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state`). The leader's own notice may come later.
 //! - If a follower lags beyond the retained log, the append in flight is reported as failed (`Network::abandon_entries`). openraft never
 //!   purges entries that it is replicating, and only a failure makes it give them up.
-//! - A follower's log may revert, because a data directory may be replaced with an older copy. The member then votes as if it still had
-//!   the entries (`member::lost_entries`).
+//! - A follower's log may revert, because a data directory may be replaced with an older copy. That follower then votes as if it still had
+//!   the lost entries (`member::lost_entries`).
 //!
 //! # Storage
 //! - `build_snapshot` returns only the position of the durable state, and `get_current_snapshot` captures the applied state. The state on

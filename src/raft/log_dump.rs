@@ -328,7 +328,8 @@ fn compare(compare: &Compare) -> (String, Value) {
         CompareResult::Less => "<",
         CompareResult::NotEqual => "!=",
     };
-    // The compared property of the key, and its expected value. A request without a value compares with zero, or with the empty string.
+    // The compared property of the key, and the operand that it is compared with. A request without an operand compares with zero, or with
+    // the empty string.
     let (target, with): (_, Value) = match (&compare.target_union, compare.target()) {
         (Some(TargetUnion::Version(version)), _) => ("version", (*version).into()),
         (Some(TargetUnion::CreateRevision(revision)), _) => ("create", (*revision).into()),

@@ -102,10 +102,10 @@ impl Network {
         self.abandoned.send_if_modified(|before| std::mem::replace(before, upto.max(*before)) < upto);
     }
 
-    /// Waits until the entry after `last` is [abandoned](Self::abandon_entries). Returns the error with which to fail an append or a
-    /// snapshot for a member that needs this entry next.
+    /// Waits until the entry after `last` is [abandoned](Self::abandon_entries), and returns the error with which to fail an append or a
+    /// snapshot. `last` is the entry that precedes the append, or the snapshot's last entry. If it is `None`, this waits forever.
     pub(super) async fn until_abandoned(&self, last: Option<LogId>) -> Status {
-        // `wait_for` cannot fail, because the sender lives as long as `self`. If `last` is `None`, this waits forever.
+        // `wait_for` cannot fail, because the sender lives as long as `self`.
         let _ = self.abandoned.subscribe().wait_for(|upto| last.is_some_and(|last| last.index < *upto)).await;
         Status::aborted("the member lags further than the log is retained")
     }

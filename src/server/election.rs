@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The keys are those of [`Session::election`](crate::client::Session::election) and `etcdctl elect`. Leases work as they do for
-//! [locks](super::lock), and the same caveat applies to a cancelled call.
+//! [locks](super::lock), and the caveat about a waiter's key that is left behind applies to candidates too.
 //!
 //! # Invariants
 //! - Cancelling a waiting candidate removes its key from the queue. Leadership lasts until it is resigned or its lease expires.

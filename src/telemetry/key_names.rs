@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | [`shown`] | limited | printable ASCII | logs and tables |
 //! | [`escaped`] | whole key | printable ASCII | output that must identify the key |
-//! | [`bounded`] | limited | raw bytes | the key of a row in memory |
+//! | [`bounded`] | limited | raw bytes | identifying the key while a report is collected |
 
 use std::borrow::Cow;
 
@@ -17,7 +17,7 @@ const ELLIPSIS: &str = "...";
 
 const SEPARATOR: u8 = b'/';
 
-/// The bytes that end the first word of a key without segments.
+/// The bytes that end the [first word](first_word) of a key. That word is the prefix of a key that `/` does not divide into segments.
 const WORD_SEPARATORS: &[u8] = b":.-_|#@=,; ";
 
 /// The key in printable ASCII, cut after [`SHOWN_BYTES_MAX`] bytes.
@@ -74,15 +74,16 @@ pub(crate) fn bounded(key: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// The prefix under which a key is counted: its first `start` bytes, and up to `depth` further segments that end in `/`. A leading `/`
-/// belongs to the first segment. A key without such a segment counts under its [first word](first_word).
+/// The prefix under which a key is counted: its first `start` bytes (the prefix that a report was requested for), and up to `depth` further
+/// segments that end in `/`. A leading `/` belongs to the first segment. A key without such a segment counts under its
+/// [first word](first_word).
 pub(crate) fn prefix_of(key: &[u8], start: usize, depth: u32) -> &[u8] {
     let separators = key.iter().enumerate().skip(start + 1).filter(|(_, byte)| **byte == SEPARATOR);
     separators.take(depth as usize).last().map_or_else(|| first_word(key, start), |(at, _)| &key[..=at])
 }
 
-/// The key up to the end of its first word after `start`. A word ends after a separator, or before a number of several digits: `session:ID`
-/// gives `session:`, and `user123` gives `user`. A key with neither is returned whole.
+/// The key up to the end of its first word after `start`. A word ends after one of the [`WORD_SEPARATORS`], or before a number of several
+/// digits: `session:ID` gives `session:`, and `user123` gives `user`. A key with neither is returned whole.
 fn first_word(key: &[u8], start: usize) -> &[u8] {
     let end = (start + 1..key.len()).find_map(|at| match key[at - 1..] {
         [_, byte, ..] if WORD_SEPARATORS.contains(&byte) => Some(at + 1),

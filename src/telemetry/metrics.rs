@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! GET /metrics -> Metrics::text -> prometheus_client's encoding -> plain text format 0.0.4
-//!                    |-- Counters, MethodMetrics     loads
+//!                    |-- Counters, MethodMetrics     loads the atomics
 //!                    |-- source() -> Gauges          reads node, store, log
 //!                    '-- /proc/self                  CPU, memory, files
 //! ```
@@ -73,7 +73,7 @@ pub const TEXT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=
 /// Reads the gauges on a scrape.
 type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 
-/// Reads the [`WriteGauges`] on a scrape.
+/// Reads the [`WriteGauges`], the conditions that block or slow writes, on a scrape.
 type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 
 /// Returns the metrics that a scrape should report in place of the handle's own. With this, the host of an embedded node can keep one

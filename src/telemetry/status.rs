@@ -1,5 +1,6 @@
 //! The health model: a snapshot of facts, the conclusions that pure functions draw from it, and the status page. There are two kinds of
 //! conclusion. An *obstacle* is a reason why this process fails a health check. A *problem* is a finding for the operator, with a remedy.
+//! (The peer protocol's type [`Problem`] is unrelated: it is a reason why a server is *unfit* to lead.)
 //!
 //! ```text
 //! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, log lines about leader changes
@@ -107,8 +108,7 @@ pub(crate) struct ServerAnswer {
     pub round_trip: Option<Duration>,
     /// The newest log entry that the server has applied. A server running quorate's first release does not report this to its peers.
     pub applied: Option<u64>,
-    /// Why the server is *unfit* to lead, if this node knows of a reason, such as a full or stalled disk. This `Problem` is the peer
-    /// protocol's name for such a reason, and not one of the status page's problems.
+    /// Why the server is unfit to lead, if this node knows of a reason, such as a full or stalled disk.
     pub problem: Option<Problem>,
 }
 
@@ -177,7 +177,8 @@ impl Status {
     fn unfit_cause_of(&self, server: &ServerStatus) -> Option<Problem> {
         let answer = server.answer.as_ref().ok()?;
         let is_own = answer.round_trip.is_none();
-        // Only unfitness and a shortage fail `Check::Routing`, so this check skips unrelated obstacles, such as alarms.
+        // Only unfitness and a shortage of file descriptors or threads fail `Check::Routing`, so asking for that check skips unrelated
+        // obstacles, such as alarms.
         match self.health.obstacle(Check::Routing) {
             Some(Obstacle::Unfit(cause)) if is_own => Some(cause),
             _ => answer.problem,

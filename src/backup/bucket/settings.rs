@@ -113,7 +113,7 @@ fn check(canonical: &str, value: &str, allows_http: bool) -> Result<(), String> 
         "aws_region" | "aws_default_region" | "azure_storage_account_name" if format!("https://a.{value}").parse::<Uri>().is_err() => {
             Err(format!("is {value:?}; it must be valid as part of a host name"))
         }
-        // These settings take the path of a JSON file. A value that begins with `{` is the file's content instead.
+        // These settings take the path of a JSON file. Refuse a value that begins with `{`: the user has given the file's content.
         "google_service_account" | "google_application_credentials" if value.trim_start().starts_with('{') => {
             Err("is set to a key; save that in a file, and set the file's path".into())
         }

@@ -80,8 +80,8 @@ pub(super) struct Outputs {
     others: watch::Sender<Vec<String>>,
     /// `others`, parsed.
     other_urls: watch::Sender<Vec<Url>>,
-    /// This node's URL, followed by `other_urls`. It is for the calls that the local endpoint forwards without decoding them, which need a
-    /// socket even to reach this node's server.
+    /// This node's own client URL, followed by `other_urls`. This list is for the calls that the local endpoint forwards without decoding
+    /// them, which need a socket even to reach this node's server.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
     /// An *epoch* ends when a client notices that the store was restored or replaced. All remote clients share the epochs, so that the
@@ -158,6 +158,7 @@ impl Outputs {
                 |urls: &watch::Sender<_>| Client::remote_with_shutdown(urls.subscribe(), options.clone(), self.runtime_end.clone());
             let remote = client(&self.other_urls)?;
             let own_first = node.map(|_| client(&self.own_first_urls)).transpose()?;
+            // `Router::new` returns `None` only for a client that is not remote.
             if self.router.get().is_none()
                 && let Some(router) = Router::new(&remote, self.is_supervised)
             {
@@ -176,8 +177,8 @@ impl Outputs {
         });
 
         let endpoints = self.others.subscribe();
-        // During the first start, pause the probes until `set_server` is called. After that the host depends on them, so they continue. The
-        // `role` channel tells the two cases apart: it has receivers only once the host has got its `RunningNode`.
+        // During the first start, pause the probes until `set_server` is called. On a later `connect` they keep running, because the host
+        // depends on them. The `role` channel tells the two cases apart: it has receivers only once the host has got its `RunningNode`.
         let is_paused = self.role.receiver_count() == 0;
         self.targets.send_replace(Some(ProbeTargets { local: None, node: node.cloned(), endpoints, router, is_paused }));
         Ok(())
@@ -249,7 +250,8 @@ impl Outputs {
         server.map_or(&self.client_metrics, Server::metrics).clone()
     }
 
-    /// Publishes the role and the server, and completes the host's start. Cancels `stop` if the host has given up waiting.
+    /// Publishes the role and the server. The first call also completes the host's start, and leaves `started` as `None`. It cancels `stop`
+    /// if the host has given up waiting.
     pub fn publish(&self, role: Role, server: Option<&Server>, started: &mut Started, stop: &CancellationToken) {
         self.set_server(server, started.is_some());
         self.report.set(|facts| {
@@ -306,7 +308,7 @@ impl Outputs {
     fn set_server(&self, server: Option<&Server>, is_first_start: bool) {
         let local = server.map(Server::client);
         let metrics = self.metrics_of(server);
-        // `driver.promotion` is the promotion that was on disk when the node started, if any.
+        // Whether the client uses the server at once. `driver.promotion` is the promotion that was on disk when the node started, if any.
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
         if let Some(router) = self.router.get() {
             // A simulation has no prober that could switch to the server later, so it uses the server at once.

@@ -22,12 +22,13 @@ use crate::util::sync::lock;
 const STALL_TIMEOUTS: u32 = 3;
 
 impl Fitness {
-    /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
+    /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended: a disk's `recent`
+    /// stall includes that memory, whereas its `current` stall does not.
     pub fn problem(&self) -> Problem {
         let Disks { log, state, .. } = *lock(&self.disks);
         let timeout = self.ctx.options.election_timeout;
-        // An entry is overdue if the cluster committed it long ago, and this member has yet to apply it. That is this member's own backlog
-        // only if it has received the commit. Otherwise the leader may be at fault.
+        // An entry is overdue if the cluster committed it long ago, and this member has yet to apply it. The delay is this member's own
+        // backlog only if it knows that the entry is committed (`has_entry`). Otherwise the leader may be at fault.
         let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
         // Clients wait for the state disk only once many changes are unwritten. Until then, tolerate a longer stall of that disk.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
@@ -54,12 +55,12 @@ impl Fitness {
         let is_log_stalled = log.current() >= limit;
         let is_state_stalled = state_steps.current() >= limit;
 
-        // Some problems are taken from `problem`, which returns only the most serious one. A stopping or quarantined member therefore
-        // reports none of them here; its health has separate fields for those two states. A stall is reported in preference to damage,
-        // because it holds up every request.
+        // The rows that test `leading_problem` hold only for the most serious reason not to lead. So none of them holds for a stopping or
+        // quarantined member; its health has separate fields for those two states.
         let leading_problem = self.problem();
         let own = first_that_holds([
             (leading_problem == Problem::Rebuilding, Problem::Rebuilding),
+            // A stall is reported in preference to damage, because a stall holds up every request.
             (self.is_damaged() && !is_log_stalled && !is_state_stalled, Problem::Damaged),
             (leading_problem == Problem::LostEntries, Problem::LostEntries),
             (leading_problem == Problem::DiskFull, Problem::DiskFull),
@@ -68,6 +69,7 @@ impl Fitness {
             (leading_problem == Problem::ApplyBacklog, Problem::ApplyBacklog),
             (self.problem_of(self.ctx.id()) == Some(Problem::NotReplicating), Problem::NotReplicating),
         ]);
+        // A member without a problem of its own may still lag or fail its clients' requests because of another member.
         own.or_else(|| outcome_problem(&self.service.condition()))
     }
 

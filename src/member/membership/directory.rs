@@ -78,7 +78,7 @@ impl ClusterMembership {
             self.finish_calls().await?;
         }
 
-        // `newest` asks for a linearizable read of the list. The response says whether that has succeeded.
+        // `newest` asks for a linearizable read of the list. If that fails, the local list is returned, with `newest` unset.
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
@@ -145,16 +145,16 @@ impl ClusterMembership {
         Some((member_label(id, name, ""), Condition::decode(&answer.condition?[..]).ok()?.backups?))
     }
 
-    /// Publishes this member's name and client URLs through the log. Waits while it is the only member. A member that was added as a voter
-    /// (`voter_to_be`) may be a Raft learner until it has caught up. It first waits for its promotion, because published members count as
-    /// started.
+    /// Publishes this member's name and client URLs through the log. A sole member does so only once it has a peer. A member that was added
+    /// as a voter (`voter_to_be`) may be a Raft learner until it has caught up. Such a member publishes itself only after its promotion,
+    /// because published members count as started.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;
 
         // `knows_users` says that this member supports authentication, and that its data directory is marked to keep older releases out. An
-        // in-memory member, for which `with_dir` returns `None`, needs no mark. If the mark cannot be read, publish `false`. The other
-        // members then ask this member directly whether it supports users.
+        // in-memory member, for which `with_dir` returns `None`, needs no mark and publishes `true`. If the mark is absent or cannot be
+        // read, publish `false`. The other members then ask this member directly whether it supports users.
         let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
         let name = self.ctx.identity.name.clone();
         let incarnation = self.ctx.identity.incarnation;
@@ -168,7 +168,7 @@ impl ClusterMembership {
             let has_final_role = membership.membership().get_node(&id).is_some_and(|member| votes || !member.voter_to_be);
             // Wait until this member is listed and awaits no promotion, and until there are peers.
             if !has_final_role || membership.nodes().count() == 1 {
-                // The metrics change with every entry, so a sole member does not follow them.
+                // Raft's metrics change with every entry, so a sole member first waits for a peer, instead of waking up for each entry.
                 self.ctx.leadership.peers().await;
                 if metrics.changed().await.is_err() {
                     return;

@@ -19,7 +19,7 @@
 //!
 //! # Invariants
 //! - A certificate must contain its node's key, regardless of who signed it. The node id is either [derived](authority) from that key or
-//!   pinned to it.
+//!   pinned to it. A random id that has no pinned key yet is accepted with any key.
 //! - An accepted connection [is closed](NodeTls::revoke_untrusted) when its certificate is no longer trusted.
 
 use std::collections::BTreeMap;
@@ -81,11 +81,11 @@ struct State {
 /// The identity that the other side of a connection must prove.
 #[derive(Clone, Debug)]
 pub(super) enum Expected {
-    /// Any node. If a slot is given, the node's identity is stored in it.
+    /// Any node, even with a self-signed certificate. With `Some`, the handshake stores the node's identity there for the caller.
     AnyNode(Option<Arc<Mutex<Option<NodeIdentity>>>>),
     /// Any node with a certificate from the CA.
     Certified,
-    /// A node that the CA has certified as any member.
+    /// A node that the CA has certified as a member, whatever the member id.
     Server,
     Member(u64),
 }

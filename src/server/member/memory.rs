@@ -67,7 +67,7 @@ impl MemoryMember {
     }
 }
 
-/// All members lose their data together, so the same incarnation can be used for all runs.
+/// The identity of an in-memory member. Its incarnation is the same in every run, because all members lose their data together.
 pub(super) fn identity(config: &Config) -> Result<Identity> {
     Ok(Identity { incarnation: 1, ..bootstrap_identity(config, &config.listen_peer_urls, IdScheme::Sha1)? })
 }

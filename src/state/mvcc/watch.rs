@@ -1,10 +1,10 @@
 //! Watches: event delivery, and catch-up for watchers that fall behind.
 //!
 //! The [`WatchHub`] knows which ranges are watched. The code that applies Raft's entries [publishes](WatchHub::publish) each commit once.
-//! The hub finds the groups of watchers whose range the commit matches, and hands each watcher a pointer to one shared [`Batch`] of events.
-//! The batch is encoded once, and then copied into each stream. A [`Session`] is the receiving side: the watches of one client stream,
-//! polled by the task that sends to the client. A watch may ask for each event's *previous pair*: the key-value pair that the event has
-//! replaced.
+//! Watchers with the same range and filters form a *group*. The hub finds the groups that the commit matches, and hands each of their
+//! watchers a pointer to one shared [`Batch`] of events. The batch is encoded once, and then copied into each stream. A [`Session`] is the
+//! receiving side: the watches of one client stream, polled by the task that sends to the client. A watch may ask for each event's
+//! *previous pair*: the key-value pair that the event has replaced.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -33,8 +33,8 @@
 //! # Snapshots
 //! When an installed snapshot replaces the store ([`WatchHub::replace`]), every watch falls behind at its current position and continues in
 //! the new history. If the new history starts after a watch's position, the watch is canceled as after a compaction. Every other watch
-//! receives the same events as it would have without the snapshot. The result of a catch-up step that read the old store stays valid, since
-//! the new history continues the old one.
+//! receives the same events as it would have without the snapshot. Events that were already read from the old store stay valid,
+//! since the new history continues the old one.
 //!
 //! # The cost of catching up
 //! Catch-up proceeds in steps. One step serves the stream's watches that are behind. It visits each *record* (one change of one key in the
@@ -52,10 +52,12 @@
 //! the index. A thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
 //! A step also spends time on each of its watches. With more than 512 watches, as when a proxy resumes, the step's limits therefore grow in
-//! proportion. Such a step takes so long that, under steady writes, a new commit would always arrive before its result, and the watches
-//! would never become synced. So when only the commits since the previous step are left to read, the step runs directly on the thread that
-//! polls the session. The exception is a step that would read a *long write*, a request that may have changed very many keys. One step
-//! serves at most 2048 watches; any others are served by later steps, in rotation.
+//! proportion. One step serves at most 2048 watches; any others are served by later steps, in rotation.
+//!
+//! A step with more than 512 watches takes so long that, under steady writes, a new commit would always arrive before its result, and the
+//! watches would never become synced. So when only the commits since the previous step are left to read, such a step runs directly on the
+//! thread that polls the session. It still runs on another thread if it would read a *long write*, a request that may have changed very
+//! many keys.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Each watch has a serial
@@ -102,8 +104,8 @@ pub(crate) struct WatchLimits {
     pub queue_bytes: usize,
     /// Maximum number of revisions in one response, as in etcd. Further revisions go into the next response.
     pub response_revisions: usize,
-    /// Once a response holds this many bytes of events, with their previous pairs, no further revision is added to it. A larger revision
-    /// is not split, and gets a response of its own.
+    /// Once a response holds this many bytes of events, with their previous pairs, no further revision is added to it. A revision that
+    /// exceeds this limit by itself is not split, and gets a response of its own.
     pub response_bytes: usize,
     /// A response with more bytes of events is split if the watch requested fragments.
     pub fragment_bytes: usize,

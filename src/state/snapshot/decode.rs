@@ -44,7 +44,7 @@ impl<R: Read> Decoder<R> {
         Decoder::open(source, path, false)
     }
 
-    /// As [`new`](Self::new), for a snapshot from another member, which may lack the sha256.
+    /// As [`new`](Self::new), for a snapshot from another member, which may have zeros in place of the final sha256.
     pub(crate) fn for_transfer(source: R, path: &Path) -> Result<Self> {
         Decoder::open(source, path, true)
     }
@@ -138,8 +138,8 @@ impl<R: Read> Decoder<R> {
         Ok(Some(item))
     }
 
-    /// Checks the end frame, which begins at offset `at` and has the payload `end`, and what must follow it: the padding frame, the sha256,
-    /// and nothing more.
+    /// Checks the end frame, which begins at offset `at` and has the payload `end`, and then the rest of the stream: the padding frame, the
+    /// sha256, and nothing more.
     fn end(&mut self, at: u64, mut end: Bytes) -> Result<Summary> {
         let checker = &self.checker;
         let counted = [checker.metas, checker.records, checker.content_bytes];

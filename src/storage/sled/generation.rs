@@ -16,9 +16,9 @@
 //! - **A full disk wedges sled** until it is reopened, and leaves a partial batch in memory. Space is therefore reserved (fallocate past
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
-//!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
-//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Such
-//!   summaries are therefore removed before the database is opened. Any other summary must stay.
+//!   handle can no longer be used for reads or writes. If fsync is turned off, no space is reserved.
+//! - **sled trusts the newest [summary](super::summary) of its pages,** a file that it writes on each open, even if that file is half
+//!   written or describes another log. Such summaries are therefore removed before the database is opened. Any other summary must stay.
 //! - **sled's cache has no effective bound.** Each of its 256 shards must collect 64 page accesses before anything is evicted: with pages
 //!   of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny pages, at least
 //!   one per shard, and reads them in proportion to the bytes read and written. This limits sled's memory to the trimmer's window of 16 MiB
@@ -42,11 +42,11 @@
 //!   when a [`Generation`] is dropped, but one of these threads may finish the release a moment later. Opening waits for the release
 //!   ([`LOCK_TRIES`]).
 //! - A flipped byte may silently lose keys or restore older content: on open, sled skips the rest of a damaged log segment, or treats it as
-//!   the end of the log and overwrites what follows. In a test without a retained copy, 818 of 891 random flips in a 3.5 MB log made the
-//!   start fail, and each failed start destroyed the data after the flipped byte. The log is therefore [checked](super::log_check) first,
-//!   and a [copy is retained](RetainedCopy) if it is suspect. The caller's own checksums then show whether the state is intact, and the
-//!   copy is put back if it is not. In a log too large to be copied as a precaution, damage to the very last message is not treated as
-//!   suspect.
+//!   the end of the log and overwrites what follows. In a test without precautions, 818 of 891 random flips in a 3.5 MB log made the start
+//!   fail, and each failed start destroyed the data after the flipped byte. The log is therefore [checked](super::log_check) first, and if
+//!   it is suspect, a [copy of the directory](RetainedCopy) is retained. The caller's own checksums then show whether the state is intact,
+//!   and the copy replaces a state that is not. In a log too large to be copied as a precaution, damage to the very last message is not
+//!   treated as suspect.
 //! - sled's batches take a process-wide lock, so batches of several servers in one process are serialized.
 
 use std::fs::{self, File};
@@ -115,8 +115,8 @@ pub(super) struct Generation {
     file: File,
     /// The error after which nothing may be read or changed through this handle. Set once.
     failed: OnceLock<Error>,
-    /// `applied` counts the occasions on which sled may have written, and `synced` is that count as of the last sync. Besides each batch,
-    /// opening and each [barrier](Self::recycling_barrier) count too, so that the next [`sync`](Self::sync) is not skipped.
+    /// `applied` counts the occasions on which sled may have written: the opening, each batch, and each [barrier](Self::recycling_barrier).
+    /// `synced` is that count as of the last sync. [`sync`](Self::sync) does nothing while the two are equal.
     applied: AtomicU64,
     synced: AtomicU64,
     /// Whether [`sync`](Self::sync) waits for the disk.
@@ -264,6 +264,7 @@ impl Generation {
             let opened_path = path.to_owned();
             match thread.run_to_end(move || guarded(&opened_path, "open", || config.open())).unwrap_or(Err(Error::Stopped)) {
                 Ok(db) => break db,
+                // Retry an interrupted open at once.
                 Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(Error::Io { source, .. }) if is_lock_held(&source) => {
                     tries += 1;
@@ -414,7 +415,8 @@ impl Generation {
     }
 
     /// Syncs all writes, including the page merges that reads cause. Otherwise sled could reuse a page's old space while a power cut could
-    /// still lose the page's new copy. Without fsync this call does not wait, because sled's own ordering suffices for a process crash.
+    /// still lose the page's new copy. If fsync is turned off, this call does not wait: only a crash of the process must then be survived,
+    /// and sled's own ordering suffices for that.
     pub(super) fn recycling_barrier(&self) -> Result<()> {
         self.applied.fetch_add(1, Ordering::SeqCst);
         if self.fsync { self.sync() } else { self.check() }

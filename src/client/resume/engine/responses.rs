@@ -62,7 +62,8 @@ impl Engine {
 
         let header = response.header.unwrap_or_default();
         let stream_id = response.watch_id;
-        // Only a server that uses the requested ID is known to confirm in order. With such a server, several creations may be in flight.
+        // Several creations may be in flight only if the server confirms them in order. That is known only of a server that uses the
+        // requested watch ID.
         stream.is_pipelined = stream_id == requested_id;
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Creating)) else {
             // The watch was removed, or has ended, while its creation was in flight.
@@ -70,8 +71,9 @@ impl Engine {
             return Reaction::Continue;
         };
 
-        // `start` is the first revision that the watch needs, or 0 for a new watch of current changes. `is_from_now` means that `start` was
-        // in the future, so the request asked for current changes instead.
+        // `start` is the first revision that the watch needs, including its replay. It is 0 for a new watch of *current changes*, which
+        // starts after the server's current revision. `is_from_now` means that `start` was in the future, so the request asked for current
+        // changes instead.
         if is_from_now && header.revision >= start {
             // The store has reached `start` in the meantime, so this watch of current changes would skip events. Create it once more.
             watch.state = State::Waiting;
@@ -131,17 +133,16 @@ impl Engine {
         // Whether the compaction has removed only replayed revisions, and none that the caller still needs.
         let lacks_only_replay =
             matches!(&watch.state, State::Open(open) if open.first_sent < compacted && compacted <= watch.cursor.next());
-        // Only quorate's server for tests gives a `cancel_reason` with a compaction. That reason ends the watch even if the watch could
-        // resume.
+        // A compaction with a `cancel_reason` always ends the watch. Only quorate's server for tests sends one.
         let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
         if may_resume {
-            // Create the watch again, with a replay that skips the compacted revisions. A replay starts after `quiet_after`, so raising it
-            // does that for this watch; `stream.compacted` does it for all watches of this stream. A proxy reports a restore as a
-            // compaction too, so `admit` first queues the watch for a history check, which looks for the last writes that the watch has
-            // seen.
+            // Create the watch again, with a replay that skips the compacted revisions. This watch's replay starts after `quiet_after`, and
+            // `stream.compacted` limits the replays of all watches of this stream.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
+            // A proxy reports a restore as a compaction too. So `admit` first queues the watch for a history check, which looks for the
+            // last writes that the watch has seen.
             self.stream.admit(id, &watch.cursor);
             self.close(id, State::Waiting);
         } else if compacted > 0 {
@@ -150,7 +151,7 @@ impl Engine {
             // etcd's proxy makes a read before each creation, and gives the error of that read as the reason.
             let is_unavailable = response.cancel_reason.starts_with("rpc error: code = Unavailable");
             let error = cancelled(response.created, response.cancel_reason);
-            // With `created` set, the response refuses a creation. After a transient error other than overload, the driver starts a new
+            // With `created` set, the response refuses a creation. If the cause is transient, and is not overload, the driver starts a new
             // stream.
             if response.created && (is_unavailable || (error.is_transient() && error.kind() != ErrorKind::Overloaded)) {
                 return Reaction::Retry(error);
@@ -214,7 +215,7 @@ impl Engine {
                 // (`has_turn`). The events then use that reservation, so that reading them frees it.
                 let needs_reservation = exceeds_share || bytes > SMALL_BYTES || watch.memory.has_turn();
 
-                // `cover` makes the reservation. It can fail only for a proxy's watch.
+                // `cover` makes the reservation, and returns whether it has succeeded. It can fail only for a proxy's watch.
                 if is_hoarding || (needs_reservation && !watch.memory.cover(total)) {
                     // Drop the events. The cursor stays before them, so the server sends them again when the watch resumes. Only
                     // `poll_next` resumes a watch, so wake the caller.
@@ -259,7 +260,7 @@ impl Engine {
             let State::Open(open) = &watch.state else { continue };
 
             // etcd's confirmation of a watch can overtake an earlier progress response, which says nothing about that watch. So the
-            // response may move the watch forward only if one of these three facts shows that it covers the watch.
+            // response may move the watch forward only if one of these three facts shows that it covers the watch (`is_synced`).
             let is_newer_than_watch = revision > open.created_at;
             let has_nothing_to_send = revision < open.first_sent;
             // `progress_horizon` is the highest count that `answered` can reach through requests that were sent before the watch's
