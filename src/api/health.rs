@@ -21,7 +21,8 @@ use crate::telemetry::status::Check;
 
 const HEALTH: &str = "grpc.health.v1.Health";
 
-/// How often the method `Watch` polls the member's status. The member announces only some changes.
+/// How often the method `Watch` polls the member's status. Polling is needed because the member's watch channels signal only some changes
+/// of that status.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The current status, and then every change.
@@ -47,6 +48,7 @@ async fn current(mut statuses: Statuses) -> HealthCheckResponse {
     HealthCheckResponse { status: statuses.next().await.unwrap_or_default().into() }
 }
 
+/// Yields `status` once, and then stays open.
 pub(crate) fn constant(status: ServingStatus) -> Statuses {
     stream::iter([status]).chain(stream::pending()).boxed()
 }

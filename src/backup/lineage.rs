@@ -2,10 +2,10 @@
 //! and the backups of other clusters that rival a running one. This module does no I/O.
 //!
 //! - A backup *supersedes* another if it contains all the other's writes, or an operator has chosen it instead.
-//! - The *end* of a [timeline](crate::raft::timeline) is its last backup. An end is *open* if no other timeline has replaced it.
+//! - The *end* of a [timeline](crate::raft::timeline) is its last backup. An end is *open* if no other end supersedes it.
 //! - A backup's *point* is its position in its timeline. A point *reaches* itself and that timeline's earlier points.
 //! - A restored cluster either *claims* the earlier cluster (declares itself its replacement), or is a mere *copy*.
-//! - A *family* is a cluster and those that it claims.
+//! - A *family* is a cluster together with the clusters that it claims.
 //! - Two backups are *related* if they descend from the same bootstrap.
 //! - A *deployment* is the set of machines that run a cluster, identified by their peer URLs.
 //!
@@ -56,8 +56,8 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
 /// deployment ignores their backups. Any other copy counts like an ordinary timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
-    // Each end is tried as the copy, against each other end as its original. The copy must have run neither at `own_urls`, nor on the
-    // original's machines, where most real restores are made.
+    // Try each pair of ends as a copy and its original. The copy must have run neither at `own_urls`, nor on the original's machines, where
+    // most real restores are made.
     let is_bystander =
         |copy: &Lineage| ends.iter().any(|(_, end)| is_foreign_copy(copy, end, own_urls) && !copy.has_run_at(&end.peer_urls));
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
@@ -123,7 +123,8 @@ pub(super) enum Doubt<'a> {
     Diverged(Vec<&'a BackupInfo>),
 }
 
-/// The backup that supersedes all readable ones. If there is none, the candidates between which an operator has to choose.
+/// The backups from which a restore may start: the one that supersedes all readable backups or, failing that, the candidates between which
+/// an operator has to choose.
 ///
 /// If a cluster is superseded only by copies of itself, such as trial restores, the result also has that cluster's end, because the
 /// cluster's own servers have no use for the copies.
@@ -157,7 +158,8 @@ fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&Backu
     }
 }
 
-/// The backup that supersedes all others.
+/// The backup that supersedes all others. Unlike [`superseding`], this also fails if the store is empty, or if an unreadable backup may be
+/// later.
 pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
     let found = superseding(backups).map_err(Doubt::Diverged)?;
 

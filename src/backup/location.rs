@@ -29,7 +29,8 @@ pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationT
     })
 }
 
-/// Opens a store that must exist already, without locking it. `stop` cancels requests to a bucket.
+/// Opens a store for reading, without locking it. A missing directory is reported only when the store is used. `stop` cancels requests to a
+/// bucket.
 ///
 /// # Errors
 /// `Config` for an invalid location, option or key file.
@@ -68,6 +69,7 @@ pub(super) fn store_of(file: &Path) -> Option<(PathBuf, SystemTime)> {
 pub(super) fn open(file: &Path, options: &RestoreOptions) -> Result<BackupSource> {
     let keys = Keys::load(options.key_file.as_deref())?;
     match BackupLocation::parse(file)? {
+        // `Directory` stands for any local path, here that of a file.
         BackupLocation::Directory(path) => keys.decrypt(open_file(&path)?, &path),
         BackupLocation::ObjectStore(url) => {
             let parts = url.rsplit_once('/').filter(|(store, _)| BackupLocation::is_object_store(Path::new(store)));

@@ -33,7 +33,8 @@ impl Session {
 
 impl Election {
     /// Campaigns with the given value, and waits until elected. If the future is dropped, the session leaves the queue in the background,
-    /// on a best-effort basis. A session and its clones count as one candidate: a second call waits until the first has resigned.
+    /// on a best-effort basis. A session and its clones count as one candidate: a second call waits until the leadership of the first is
+    /// resigned.
     ///
     /// # Errors
     /// As [`Session::lock`].
@@ -161,7 +162,7 @@ struct ObserverState {
     read: InFlight<Result<(Option<KeyValue>, i64)>>,
     /// Watches the leader's key or, while there is no leader, the whole queue. `None` if the queue must be read first.
     watcher: Option<Watcher>,
-    /// Which of the two the watcher watches: true for the leader's key.
+    /// Whether `watcher` watches the leader's key, rather than the whole queue.
     has_leader: bool,
     /// Events of the watcher's last message that were not handled yet.
     events: VecDeque<WatchEvent>,
@@ -176,8 +177,8 @@ impl Observer {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// As [`Client::get`] and [`Watcher::next`]. The next call pauses for up to a second and continues; values that were replaced
-    /// meanwhile may be skipped.
+    /// As [`Client::get`] and [`Watcher::next`]. After an error, the next call pauses for up to a second and continues; values that were
+    /// replaced meanwhile may be skipped.
     pub async fn next(&mut self) -> Result<KeyValue> {
         self.0.next().await?.ok_or(Error::Stopped)
     }

@@ -45,7 +45,8 @@ struct State {
     baseline: Baseline,
     /// Cancelled at the end of the current epoch, and then replaced with a new token.
     ended: CancellationToken,
-    /// The cluster of the node that owns the client, if a node does. Responses of other clusters are then ignored.
+    /// The cluster of the node that owns the client. If it is set, responses of other clusters are ignored. `None` until a node has called
+    /// [`Epochs::join`].
     own_cluster: Option<u64>,
     /// See [`Epochs::is_in_doubt`].
     is_in_doubt: bool,
@@ -117,7 +118,8 @@ impl Epochs {
         }
     }
 
-    /// Checks the response of a quorum against the baseline from before its request. Returns whether this has ended the epoch.
+    /// Checks the response of a quorum against `before`, the baseline from before its request, and records it in the current baseline. If
+    /// the response proves a replacement, ends the epoch and returns true.
     pub(super) fn confirm(&self, before: Baseline, header: &ResponseHeader) -> bool {
         let mut state = lock(&self.0);
         // Ignore a response whose request belongs to an earlier epoch, or that comes from another cluster than the node's.

@@ -44,7 +44,8 @@ impl Config {
     }
 }
 
-/// Resolves the path in an option of `auth-token`, unless the setting's syntax cannot express the result.
+/// Makes the path in one option of `auth-token` absolute. The option is unchanged if it names no file, or if the setting's syntax cannot
+/// express the absolute path.
 fn resolved_token_option(option: &str) -> String {
     let file = option.split_once('=').filter(|(name, _)| TOKEN_FILE_OPTIONS.contains(name));
     match file.map(|(name, path)| (name, absolute_text(path))) {
@@ -76,8 +77,8 @@ impl ProxyConfig {
 
 impl BackupConfig {
     pub(crate) fn resolve_paths(&mut self) {
-        // Parse the location first, because a URL would pass for a relative path. Record a likely misspelling before the absolute path
-        // hides it.
+        // Parse the location first, because a URL would pass for a relative path. A mistyped location, such as `s3:/bucket`, is a relative
+        // path too: record its warning now, because the absolute path hides the mistake.
         if matches!(BackupLocation::parse_text(&self.dir), Ok(BackupLocation::Directory(path)) if path.is_relative()) {
             self.misspelling = self.likely_mistake();
             self.dir = absolute(&self.dir);

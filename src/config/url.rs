@@ -128,7 +128,8 @@ impl Url {
     }
 
     /// Whether two listen URLs have the same socket path, or the same [IP address](Self::listen_ip) and port. Port 0 never matches, because
-    /// the system chooses a free port for each listener.
+    /// the system chooses a free port for each listener. Host names other than `localhost` are invalid in listen URLs, and are not told
+    /// apart.
     pub(crate) fn is_same_address(&self, other: &Url) -> bool {
         match (self.socket_path(), other.socket_path()) {
             (Some(a), Some(b)) => a == b,
@@ -137,8 +138,8 @@ impl Url {
         }
     }
 
-    /// Whether two lists can be the URLs of the same member: each URL has to have a counterpart in the other list. Host names are not
-    /// resolved, so any host name but `localhost` is assumed to match any host.
+    /// Whether two lists can be the URLs of the same member: each URL must have a counterpart with the same scheme, host and port in the
+    /// other list. Host names are not resolved, so any host name but `localhost` is assumed to match any host.
     pub(crate) fn may_be_same_set(a: &[Url], b: &[Url]) -> bool {
         let all_in = |some: &[Url], others: &[Url]| some.iter().all(|url| others.iter().any(|other| url.may_be_same_address(other)));
         all_in(a, b) && all_in(b, a)

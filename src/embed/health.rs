@@ -6,7 +6,7 @@
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
 //! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe. A node that is about to replace the dead server on its machine is not ready until it votes, or until the replacement has failed |
 //! | `/readyz?redundant` | also whether the cluster has all its servers, and no change is due |
-//! | `/health` | the same check as `/readyz`, in the format of etcd's older check. It also fails while the node has to use its own unfit server |
+//! | `/health` | the same check as `/readyz`, in the format of etcd's older check. It also fails while the node has to use its own server although that server is *unfit* (has a problem such as a full or stalled disk) |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::telemetry::status) |
 //! | `/metrics`, `/version` | the server's metrics, or those of a client |
@@ -292,13 +292,14 @@ impl Report {
         NodeNotes { clients: self.facts().node.upgrade().map(|node| warnings::clients(&node)), ..self.notes() }
     }
 
-    /// The readiness for a service manager; `/readyz` does not use it. A client is always ready. A node that is a server is ready if its
-    /// server is ready, if the node has a mirror, or if the node can write through other servers.
+    /// The readiness to report to a service manager, which is more lenient than `/readyz`. Here a client is always ready. A node that is a
+    /// server is ready if its server is ready, if the node has a mirror, or if the node can write through other servers.
     pub fn readiness(&self) -> Readiness {
         let NodeFacts { checks, mirror, server_failure, .. } = self.facts();
         let server = match checks {
             Some(server) => server.local_health(),
-            // No server runs. If it has failed, `startup_delay` makes its health not ready, with the failure as the reason.
+            // No server runs. The default health is ready, unless a server has failed: `startup_delay` then gives the failure as the
+            // reason.
             None => LocalHealth { startup_delay: server_failure, ..LocalHealth::default() },
         };
         let server = server.readiness();
@@ -416,7 +417,7 @@ impl StatusSource for Report {
     }
 }
 
-/// Opens the port, if one is configured, on the current runtime.
+/// Opens the health port, if one is configured, on the current runtime.
 ///
 /// # Errors
 /// `Io`, naming the address.

@@ -21,7 +21,7 @@
 //! - An *unfit* member (one with a problem such as a full or stalled disk), or a leader that has just failed, lets the other members stand
 //!   first. It still stands eventually, because it may be the only member that can win. A member does not wait longer merely because it
 //!   lags or its requests fail (the problems `behind`, `requests_failing` and `not_replicating`), because the leader may be at fault.
-//! - A member that is the only voter in its own log refuses all candidates, as long as it can lead itself. Its data may be an
+//! - A member that is the only voter in its own log refuses all candidates, as long as it is able to lead. Its data may be an
 //!   [outdated](super::membership::outdated) copy from before the cluster grew, and it must then not follow the real cluster's leader.
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, in case only that candidate can win.
 //!
@@ -72,8 +72,8 @@ pub(crate) struct Election {
 struct State {
     /// When this member last cast a vote (for any candidate, including itself) or stopped leading.
     voted: Option<Instant>,
-    /// This member does not stand until this time, so that another can go first. It is set when this member grants a pre-vote to a
-    /// candidate, and when this member has failed as the leader.
+    /// This member does not stand until this time, so that another can go first. It is set when this member gives way to a candidate that
+    /// asks for a pre-vote, and when this member has failed as the leader.
     yields_until: Option<Instant>,
     /// When this process resumed from a pause. Only the first pause after a leader's message is recorded.
     resumed: Option<Instant>,
@@ -422,8 +422,8 @@ impl Election {
         }
     }
 
-    /// Whether a candidate may have this member's pre-vote. If so, this member also delays its own candidacy. The exception is a member
-    /// that is already collecting pre-votes and outranks that candidate: it grants the pre-vote, but carries on.
+    /// Whether a candidate may have this member's pre-vote, which it may unless this member has just voted in an undecided election. If it
+    /// may, this member also delays its own candidacy, unless it is already collecting pre-votes and outranks that candidate.
     fn yield_to(&self, rank: Rank, own_vote: Vote) -> bool {
         self.abandon_round_below(rank);
         let mut state = lock(&self.state);

@@ -33,7 +33,8 @@ use crate::runtime::environment;
 use crate::runtime::tasks::TaskHandle;
 use crate::state::mvcc::allowance::Allowance;
 
-/// The number of steps that may run at the same time, not counting first steps. Further steps wait, in the order of their arrival.
+/// The number of steps that may run at the same time, not counting first steps. When all turns are taken, steps wait in the order of their
+/// arrival.
 const TURNS: usize = 3;
 
 /// A read, which is called once for each step.
@@ -58,7 +59,8 @@ impl LongReads {
         LongReads { runtime, turns: Arc::new(Semaphore::new(TURNS)) }
     }
 
-    /// Calls `read` until it succeeds, or fails for another reason than its allowance. Dropping the future cancels the read.
+    /// Calls `read` once for each step, until it succeeds or fails with an error other than a used-up allowance. Dropping the future
+    /// cancels the read.
     pub fn run<T: Send + 'static>(&self, read: impl FnMut(&Allowance) -> Result<T> + Send + 'static) -> BoxFuture<'static, Result<T>> {
         Box::pin(self.clone().run_steps(Box::new(read)))
     }

@@ -43,7 +43,7 @@ use crate::state::mvcc::txn;
 /// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.
 const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 
-/// A command that was proposed, and whose outcome is not known yet.
+/// A command that has passed its checks, and whose outcome is not known yet.
 pub(super) enum Pending<'a> {
     /// The command is queued, and its outcome is awaited until the deadline.
     Queued(oneshot::Receiver<Outcome>, Instant),
@@ -78,8 +78,8 @@ impl Proposer {
         Arc::new(Proposer { forwarded: command_queue(&ctx), ctx, leader, queue })
     }
 
-    /// Proposes a command of the member itself, and waits until it is applied here. If there is capacity, the command is queued
-    /// immediately rather than on the first poll, so that no enclosing future holds a copy of it.
+    /// Proposes a command of the member itself, and waits until it is applied here. This is not an `async fn`: the command is queued or
+    /// boxed before the first poll, so that no enclosing future holds a copy of it.
     ///
     /// # Errors
     /// The command's own error. After `Timeout`, `TimeoutLeaderFail` and `Stopped`, the command may or may not be applied.
@@ -94,7 +94,8 @@ impl Proposer {
     }
 
     /// Like [`propose`](Self::propose), for a Txn or a DeleteRange whose response may be large. The leader does not send such a response.
-    /// Instead this member [claims](crate::state::mvcc::claims) it: it keeps the response that it computes when it applies the command.
+    /// Instead this member [claims](crate::state::mvcc::claims) the response: when applying the command, it keeps the response that it has
+    /// computed itself.
     pub(super) async fn propose_claimed(&self, command: Command) -> Result<Reply> {
         // A random id links the command to its claim. The ids up to `FROM_ETCD` are reserved as markers; see `raft::apply`.
         let id = environment::random().max(FROM_ETCD + 1);
@@ -116,7 +117,8 @@ impl Proposer {
         self.finish(Ok(Pending::Slow(Box::pin(outcome)))).await
     }
 
-    /// The first half of [`propose`](Self::propose): checks and queues the command. Pass the result to [`finish`](Self::finish).
+    /// The first half of [`propose`](Self::propose): checks the command and, on a sole voter whose queue has room, queues it. Pass the
+    /// result to [`finish`](Self::finish).
     pub(super) fn begin(&self, command: Command) -> Result<Pending<'_>> {
         self.ctx.admission.check()?;
         self.ctx.leadership.check_voter()?;

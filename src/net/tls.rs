@@ -90,7 +90,7 @@ pub(crate) fn connector(names: FileNames, files: &TlsFiles) -> Result<Connector>
     Connector::open(Settings::of_client(names, files, false)?)
 }
 
-/// Like [`connector`], for servers whose certificates cannot be verified.
+/// Like [`connector`], but accepts any server's certificate.
 ///
 /// # Errors
 /// As [`connector`].
@@ -99,7 +99,8 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
 }
 
 /// Like [`connector`], for a proxy. It never presents a certificate with a common name, because the cluster would authenticate all of the
-/// proxy's callers as that user. If a renewed certificate has a common name, the previous certificate stays in use.
+/// proxy's callers as that user. If a renewed certificate has a common name, the previous certificate stays in use. With
+/// `trusts_any_server`, the servers' certificates are not verified.
 ///
 /// # Errors
 /// As [`connector`].
@@ -122,7 +123,7 @@ fn system_certificates() -> Result<Vec<rustls::pki_types::CertificateDer<'static
     Ok(loaded.certs)
 }
 
-/// Verifies servers outside the cluster against the system's trust store; `None` if that is empty.
+/// A verifier for servers outside the cluster, which uses the system's trust store; `None` if that store is empty.
 ///
 /// # Errors
 /// As [`system_certificates`].

@@ -36,7 +36,8 @@ use crate::util::sync::lock;
 const CLUSTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const CLUSTERS_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Lists the servers that were set aside in a data directory; this module also calls them *copies*. Blocks on the disk.
+/// Lists the servers that were set aside in a data directory; names in this module call them *copies*, which has nothing to do with a
+/// cluster that is restored as a copy. Blocks on the disk.
 pub(crate) type ListCopies = Arc<dyn Fn() -> Result<Vec<ServerDir>> + Send + Sync>;
 
 #[derive(Clone, Debug)]
@@ -120,8 +121,8 @@ impl Sources {
         self.find_lost_suffixes().await;
     }
 
-    /// Whether two clusters are strangers, although one has restored itself from the other's backups. Call this only for clusters that do
-    /// not list each other's addresses.
+    /// Whether two clusters are *strangers* (of different deployments), although one has restored itself from the other's backups. Call
+    /// this only for clusters that do not list each other's addresses.
     ///
     /// Such a *self-restored* cluster *claims* to replace the original cluster. A real successor makes this claim, but so does a staging
     /// cluster that was given a copy of the backups. The difference is that only the successor writes its own backups to the original
@@ -137,9 +138,9 @@ impl Sources {
         let is_foreign = if has_self_restored(other, own) {
             !self.is_in_store(other.cluster_id).await
         } else {
-            // If this cluster made the claim, only the other cluster can check it against its store. If the other accepts the claim, it
-            // either joins this cluster or lists it as a *rival*, a cluster from which it has diverged. It has not joined, so the two
-            // count as strangers unless it lists this cluster as a rival.
+            // If this cluster made the claim, only the other cluster can check it against its store. If the other cluster accepts the
+            // claim, it either joins this cluster, or finds that they have diverged and lists this cluster as a *rival*. It has not joined,
+            // so the two count as strangers unless that list names this cluster.
             has_self_restored(own, other) && other.rivals.iter().all(|rival| rival.cluster_id() != own.cluster_id)
         };
 
@@ -219,6 +220,8 @@ impl Sources {
         environment::try_blocking(read).await.unwrap_or_default()
     }
 
+    /// Reads the backup store for a survey, and adds any warnings to `inventory`. `None` if there is no store, the request excludes it, or
+    /// the read has failed or is still running.
     async fn read_store(&self, request: &SurveyRequest, inventory: &mut Inventory) -> Option<Arc<StoreContent>> {
         let store = self.store.as_ref()?;
         if request.without_backups {
@@ -292,8 +295,8 @@ fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir
     Ok(read?.into_iter().flatten())
 }
 
-/// The source that a set-aside server offers. `None` if its cluster has never had a leader, or was abandoned: it was restored while the
-/// cluster that it was to replace still ran.
+/// The source that a set-aside server offers. `None` if its cluster has never had a leader, or was abandoned. A restored cluster is
+/// *abandoned* if the cluster that it was to replace still ran.
 fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     if !file.abandoned.is_empty() {
         return Ok(None);

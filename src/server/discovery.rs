@@ -32,7 +32,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// `given_up` returns true once startup has been cancelled.
 ///
 /// # Errors
-/// `Config` if the cluster has no size or is full; `PermissionDenied`; `Stopped` if startup was cancelled.
+/// `Config` if the size key is missing or invalid, the cluster is full, or two members share a name; `PermissionDenied`; `Stopped` if
+/// startup was cancelled.
 pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Option<Config>> {
     let Discovery { token, endpoints, srv, .. } = &config.discovery;
     if !srv.is_empty() {
@@ -57,7 +58,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     let own = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
     let mut logged: Option<Instant> = None;
     loop {
-        // Only the first `size` registrations count. Register unless those places are taken, and then wait until all are.
+        // Only the first `size` registrations count. Register unless those places are taken, and then wait until all are taken.
         let mut members = retry(given_up, || client.list(prefix.clone())).await?.kvs;
         members.sort_by_key(|member| member.create_revision);
         members.truncate(size);
@@ -117,7 +118,7 @@ fn failed(why: &str) -> Error {
     Error::Config(format!("discovery: {why}"))
 }
 
-/// Calls the service until it answers.
+/// Repeats a call to the service until it succeeds, permission is denied, or startup is cancelled.
 async fn retry<T, F: Future<Output = Result<T>>>(given_up: &(dyn Fn() -> bool + Sync), mut call: impl FnMut() -> F) -> Result<T> {
     loop {
         match call().await {

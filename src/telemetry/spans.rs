@@ -24,7 +24,8 @@ pub(crate) fn are_enabled() -> bool {
     tracing::span_enabled!(target: TARGET, Level::DEBUG)
 }
 
-/// The span for a call to a known method. Peer calls get no span, because most of them are heartbeats.
+/// The span for a call to a known method. Calls to quorate's own services (`quorate.*`) get no span, because most of them are heartbeats
+/// between members.
 #[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "nothing reads the caller's trace"))]
 pub(crate) fn of_grpc_call(path: &str, headers: &HeaderMap) -> Option<Span> {
     let name = path.strip_prefix('/').filter(|name| !name.starts_with("quorate."))?;

@@ -39,6 +39,7 @@ impl StatusPage {
         StatusPage { cache: StatusCache::new(source), users_of }
     }
 
+    /// Whether [`answer`](Self::answer) handles this request.
     pub(super) fn takes(request: &Parts) -> bool {
         let is_browser =
             || request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).is_some_and(|types| types.starts_with("text/html"));
@@ -79,6 +80,7 @@ impl StatusPage {
         response.map(|body| if request.method == Method::HEAD { Bytes::new() } else { body })
     }
 
+    /// Checks that the client may view the page. A basic login takes precedence over a token or a certificate.
     async fn admit(&self, headers: &HeaderMap, certificate: Option<&Arc<ClientCertificate>>) -> Result<()> {
         let Some(member) = self.users_of.as_ref().filter(|member| member.machine.is_auth_enabled()) else { return Ok(()) };
         if let Some((name, password)) = basic_login(headers) {

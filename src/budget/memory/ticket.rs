@@ -51,8 +51,8 @@ impl Drop for Waiter<'_> {
 }
 
 impl Account {
-    /// Charges `bytes` if the work can be admitted without waiting: because nothing waits and its kind is below the limit, or because it
-    /// fits the reserve for modest work.
+    /// Charges `bytes` if the work can be admitted without waiting: either nothing waits and `part` is not full, or the work fits the
+    /// reserve for modest work.
     pub fn try_admit(&self, part: Queued, bytes: usize) -> Option<Charge> {
         let queue = lock(&self.memory.line(part).queue);
         let has_room = queue.len() == 0 && !self.memory.is_full(part);
@@ -122,7 +122,7 @@ impl Account {
 pub(crate) struct Ticket {
     account: Option<Account>,
     charge: Option<Charge>,
-    /// The size that the read had asked for when it was last denied. `wait` checks this size against the ceiling, without the margin.
+    /// The size that the read had asked for when it was last denied. `wait` checks this size, not `retry_bytes`, against the ceiling.
     denied_bytes: usize,
     /// The size that [`wait`](Self::wait) asks for: `denied_bytes` plus a margin. It is 0 unless the ticket [is short](Self::is_short).
     retry_bytes: usize,
@@ -159,7 +159,7 @@ impl Ticket {
         let part = Queued::of_read(wanted);
         let memory = &account.memory;
         let granted = match &self.charge {
-            // Deny the memory here. `wait` then fails with the refusal.
+            // Waiting cannot help a read above the ceiling. Deny it like any other; `wait` then reports the refusal.
             _ if memory.exceeds_ceiling(bytes) => None,
             // A read that was already admitted to this part may grow, even if others wait, as long as the other buffers that count towards
             // the part's limit stay below it. The new charge then replaces the old one.
@@ -229,18 +229,19 @@ impl Ticket {
         Ok(self)
     }
 
-    /// Like [`wait`](Self::wait), for a call.
+    /// Like [`wait`](Self::wait), for a call, which is charged to [`Standing::Waiters`] meanwhile.
     ///
     /// # Errors
-    /// A refusal, if there is no memory for another waiting call.
+    /// A refusal, if there is no memory for another waiting call, or if the read would exceed the ceiling.
     pub async fn wait_as_call(self) -> Result<Ticket> {
         let _waiting =
             self.account.as_ref().map(|account| account.memory.try_charge(Standing::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
         self.wait().await
     }
 
-    /// Ends the read, and returns the charge for its result, which occupies `bytes` of memory. A read is admitted to `Reads` or `HugeReads`
-    /// by its size. The charge stays with that part even if the final size belongs to the other, because the other part may be full.
+    /// Ends the read, and returns the charge for its result, which occupies `bytes` of memory; `None` for a ticket without an account. A
+    /// read is admitted to `Reads` or `HugeReads` by its size. The charge stays with that part even if the final size belongs to the other,
+    /// because the other part may be full.
     pub fn settle(self, bytes: usize) -> Option<Charge> {
         let account = self.account?;
         // A read that was small enough to need no admission has no charge yet.

@@ -12,15 +12,15 @@
 //! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
-//! | an older value of a watched key | a restore, even one with a bump | end the epoch |
+//! | an older value of a key than the session has seen | a restore, even one with a bump | end the epoch |
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
 //! A key is *unsettled* if a request for it had an unknown outcome, or if its deletion has failed. Such a key may exist without an owner.
 //!
 //! Each audit reads the held keys that no audit has seen yet, and the newest of the keys already seen. That is enough, because a restore
-//! that loses an older key also loses the newest. If any key was released or is unsettled, the audit also lists the keys of the
-//! lease, to find those that should be gone.
+//! that loses an older key also loses the newest. If any key was released or is unsettled, or if the revision of the renewal suggests a
+//! restore, the audit also lists the keys of the lease, to find those that should be gone.
 //!
 //! # Invariants
 //! - The audit deletes a key only if this session may have created it. It holds the key's [guard](crate::client::key_locks) meanwhile, so
@@ -49,7 +49,8 @@ const RELEASED_MAX: usize = 16_384;
 /// Maximum unsettled keys. Beyond it the session is lost, so that they all expire with its lease.
 const UNSETTLED_MAX: usize = 65_536;
 
-/// Limits the cost of listing a large lease: with N times this many keys, the next N audits skip the listing, unless a key is unsettled.
+/// Limits the cost of listing a large lease: with N times this many keys, the next N audits skip the listing, unless a key is unsettled or
+/// a renewal suggests a restore.
 const LISTED_KEYS_PER_RENEWAL: usize = 1000;
 
 const UNDONE: &str = "it has undone a session's lock or its release";
@@ -115,7 +116,7 @@ impl Audit {
         lost
     }
 
-    /// Notes that a key was deleted, and not lost in a restore.
+    /// Notes that a held key was deleted, rather than lost in a restore. Cancels only that key's token.
     pub fn note_deletion(&self, key: &Bytes, created: i64) {
         if let Entry::Occupied(held) = lock(&self.keys).held.entry(key.clone())
             && held.get().created == created
@@ -198,7 +199,8 @@ impl Audit {
             }
             *listings_to_skip = attached.len() / LISTED_KEYS_PER_RENEWAL;
 
-            // A linearizable read resolves the doubt: the backend ends the epoch if that revision is low too. Any readable key will do.
+            // A linearizable read resolves the doubt: the backend ends the epoch if the read's revision is low too. Any readable key will
+            // do.
             if is_in_doubt {
                 self.read(attached.first().map_or(b"health", |key| &key[..]), 0).await?;
             }

@@ -10,7 +10,7 @@
 //! - *Record*: the cluster facts that a node stores outside the Raft log, such as the CA.
 //! - *Arbiter*: decides what a server does on meeting another cluster.
 //! - *Departure*: ends the node's role. A task sets one when the node cannot keep that role.
-//! - *Founder*: one of the servers that the cluster was bootstrapped with.
+//! - *Founder*: one of the servers that the cluster was bootstrapped with. A client that becomes a server later is *promoted*.
 //!
 //! # Invariants
 //! - The parts are closed in order: first the backups and the server, then the port, then the driver. The directory is unlocked last. The
@@ -122,8 +122,9 @@ impl NodeParts {
         let list = JoinList::new(config.join.clone(), config.founders());
         warn_of_changed_list(&state, &list);
         let file = record_file::read(dir.path())?;
-        // `state.known()` is the node's cluster, if it has one. Such a node lacks the record's file either because its release had no
-        // records, or because it has lost the file. Those releases did not derive node ids from keys, so a derived id means a lost file.
+        // `state.known()` is the node's cluster, if it has one. A node with a cluster lacks the record's file either because an earlier
+        // release without records last ran here, or because the file was lost. Those releases did not derive node ids from keys, so a
+        // derived id means a lost file.
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let has_joined = state.known().is_some();
         // `Enlisted` is a client that was promoted, and becomes a server at this start.
@@ -207,7 +208,8 @@ impl NodeParts {
         true
     }
 
-    /// Waits until the node belongs to a cluster or `late` is cancelled. Returns early if a departure is recorded.
+    /// Waits until the node belongs to a cluster, updates its record, and checks with the other nodes that it may start. Fails with
+    /// `Founding` if `late` is cancelled during the wait. A departure ends the wait with `Ok`, so the caller must check for one.
     pub async fn join(&mut self, config: &EmbedConfig, late: &CancellationToken) -> Result<()> {
         let node = &self.node;
         let mut departure = node.departure.subscribe();
@@ -321,8 +323,8 @@ impl NodeParts {
             return Err(Error::Failed(reason));
         }
 
-        // A grant is the stored promotion of this node. The node is not a member if the grant is for another cluster. Nor is it a member if
-        // its server's data is gone and the node is no longer listed as a server, because then the server was replaced.
+        // `grant` is this node's stored promotion, if any. The node is not a member if that promotion is for another cluster, or if its
+        // server was replaced: the server's data is gone, and the node is no longer listed as a server.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
         if is_foreign || (node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node)) {
             return Err(Error::Removed);
@@ -546,7 +548,8 @@ async fn close_backups(backups: Option<Arc<NodeBackups>>, limit: Duration) -> bo
     tokio::time::timeout(limit, backups.close()).await.is_ok() || !was_running
 }
 
-/// Waits until the node belongs to a cluster, or `late` is cancelled. Returns `None` if the node's directory is a copy of another node's.
+/// Waits until the node belongs to a cluster, and returns its role and that cluster. Fails with `Founding` if `late` is cancelled first.
+/// Returns `None` if the node's directory is a copy of another node's.
 async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role, ClusterView)>> {
     let mut progress = driver.progress();
     let is_over = |progress: &BootstrapProgress| !matches!(progress, BootstrapProgress::Waiting(..));
@@ -566,7 +569,7 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role
     }
 }
 
-/// Warns if the node has agreed to a cluster under another list.
+/// Warns if the node has accepted a cluster with a `JOIN` list other than the configured one.
 fn warn_of_changed_list(state: &NodeState, list: &JoinList) {
     if let NodeState::Unbound(unbound) = state
         && unbound.accepted.is_some()

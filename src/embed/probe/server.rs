@@ -69,6 +69,8 @@ impl ServerProbe {
         ServerProbe { endpoint, address, store, opening: Mutex::default(), revision: AtomicU64::new(0) }
     }
 
+    /// The endpoint as a URL, with the address to probe.
+    ///
     /// # Errors
     /// `Config` if the endpoint is not a URL.
     pub fn destination(&self) -> crate::Result<Destination> {
@@ -85,7 +87,7 @@ impl ServerProbe {
         *lock(&self.opening) = None;
     }
 
-    /// The revision in the server's last answer to a read; 0 before the first.
+    /// The highest revision that the pinned client had seen at the end of the last timed call; 0 before its first response.
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Relaxed)
     }
@@ -114,7 +116,7 @@ impl ServerProbe {
     }
 
     /// Tries a linearizable read, and a serializable one concurrently. Returns the outcome of the linearizable read, and whether the
-    /// serializable read succeeded.
+    /// serializable read succeeded. A denial counts as a success only for the linearizable read.
     pub async fn probe(&self, with_alarms: bool, until: Instant) -> (Result<ReadAnswer, ProbeFailure>, bool) {
         let client = match self.client(until).await {
             Ok(client) => client,
@@ -134,7 +136,8 @@ impl ServerProbe {
         tokio::join!(linearizable, serializable)
     }
 
-    /// Times a call. The response is `None` if permission is denied, which counts as healthy, as in etcd's own health check.
+    /// Times a call. The response is `None` if permission is denied or the token is invalid. Such a denial counts as healthy, as in etcd's
+    /// own health check.
     async fn measure<T>(
         &self,
         client: &Client,
@@ -143,7 +146,7 @@ impl ServerProbe {
     ) -> Result<(Duration, Option<T>), ProbeFailure> {
         let began = Instant::now();
         let outcome = timeout_at(until, call).await;
-        // The pinned client remembers the revision in the header of its last response.
+        // The pinned client tracks the revisions in the headers of its responses.
         self.revision.store(client.revision().unsigned_abs(), Ordering::Relaxed);
         // If the connection is gone or no longer logged in, have the next probe open a new one.
         if !client.is_ready() {

@@ -69,6 +69,7 @@ pub(super) struct ObservedServer {
 pub(super) enum Stage {
     /// The member is in the membership, but its node has not started it yet.
     Promoted,
+    /// The promoted member has started, and does not vote yet.
     CatchingUp,
     Voter,
     /// A learner that was added by hand.
@@ -103,6 +104,7 @@ impl Observed {
         self.servers.iter().filter(|server| server.stage == Stage::Voter)
     }
 
+    /// Whether there is a leader, and a majority of the voters has had recent contact.
     pub fn has_quorum(&self) -> bool {
         self.has_leader && 2 * self.voters().filter(|voter| voter.contact.recent).count() > self.voters().count()
     }
@@ -137,7 +139,7 @@ pub(super) struct Plan {
     pub step: Option<Step>,
     /// The work that remains, and whether the cluster is at risk, for the health report.
     pub assessment: Assessment,
-    /// The server that is due for replacement, and the reasons that no client has taken its place.
+    /// The server that is due for replacement, and the reasons why no client has taken its place.
     pub wanted: Option<(String, Vec<String>)>,
 }
 
@@ -169,7 +171,7 @@ pub(super) enum Purpose {
     Grow,
     /// To replace this member, which is dead.
     Replace(u64),
-    /// To replace this member, on whose machine the client runs.
+    /// To replace this member with a client on the same machine; see [`ObservedServer::is_succeeded_by`].
     Succeed(u64),
     /// To take over from this member, which is up.
     Move(u64),

@@ -59,12 +59,14 @@ impl<S> LivenessCheck<S> {
     fn poll_dead<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let is_owed = self.awaits_pong || self.is_write_blocked || self.is_flush_blocked;
         let Some((interval, timeout)) = self.keep_alive.filter(|_| is_owed) else { return Poll::Pending };
-        // A timer that `note_sent` has set for a ping is the first row of the module's table. If there is none, start that of the second.
+        // If nothing has moved since a ping, `note_sent` has already set the timer to the ping timeout. Otherwise allow the interval plus
+        // the timeout.
         ready!(self.timer.get_or_insert_with(|| silence(interval.saturating_add(timeout)).boxed()).poll_unpin(cx));
         self.timer = None;
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "keep-alive timed out")))
     }
 
+    /// Scans the bytes that were just written, and sets the timer if they contain a ping.
     fn note_sent(&mut self, cx: &mut Context<'_>, bytes: &[u8]) {
         let Some((_, timeout)) = self.keep_alive else { return };
         // A PING frame without the ACK flag is a ping; one with the flag is a pong.

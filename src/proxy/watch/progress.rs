@@ -13,7 +13,8 @@
 //! b/ at the store     was created to start at 10      an answer below 9 would make the client resume b/ before its start
 //! ```
 //!
-//! No revision fits both watches, so there is no answer yet, and `a/` is asked again until it has reached 9.
+//! No revision fits both watches, so there is no answer yet, and `a/` is asked again until it has reached 9 or the retries are used up.
+//! This crate's own client need not wait: it gets a *separate* answer, with one revision for each watch.
 //!
 //! # Invariants
 //! - Every watch has sent all its events up to the revision of an answer.
@@ -130,15 +131,17 @@ impl StreamProgress {
         (is_notified && revision == watch.position).then(|| self.answer_separately(vec![(id, revision)]))
     }
 
-    /// Records that a watch ends as compacted at `revision`. A real compaction ends only a watch that lags behind it. So if the watch has
-    /// already reached `revision`, the cause is a restore of the store, and the higher revisions that were sent no longer limit an answer.
+    /// Records that a watch ends as compacted at `revision`. A compaction ends only watches that lag behind it, so if this watch has
+    /// already reached `revision`, the store was restored instead. Revisions sent before the restore must not hold up later answers, so
+    /// `sent` is then lowered to at most `revision`.
     pub fn record_compaction(&mut self, id: i64, revision: i64) {
         if self.watches.get(&id).is_some_and(|watch| revision <= watch.position) {
             self.sent = self.sent.min(revision);
         }
     }
 
-    /// Counts a watch that no longer owes its progress. If it was the last, answers the request, or asks the lagging watches again.
+    /// Counts a watch that no longer owes its progress. If it was the last, returns the answer. If no answer is possible yet, the lagging
+    /// watches owe their progress again while retries are left.
     fn finish_owed(&mut self) -> Option<Answer> {
         self.owing -= 1;
         if self.owing > 0 {

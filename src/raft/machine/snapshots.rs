@@ -46,17 +46,19 @@ impl SnapshotTransfers {
         SnapshotTransfers { clock, running: AtomicUsize::new(0), keep_log_until: Mutex::default(), backup_from: Mutex::default() }
     }
 
-    /// Retains the log from this index on for continuous backups, subject to the same size limit as for a lagging follower.
+    /// Retains the log from this index on for continuous backups, subject to the same size limit as for a lagging follower. `None` releases
+    /// the log.
     pub fn retain_for_backup(&self, from: Option<u64>) {
         *lock(&self.backup_from) = from;
     }
 
-    /// The index up to which continuous backups no longer need the log.
+    /// The index up to which continuous backups no longer need the log; `u64::MAX` if they need none of it.
     pub fn unneeded_by_backup(&self) -> u64 {
         lock(&self.backup_from).map_or(u64::MAX, |from| from.saturating_sub(1))
     }
 
-    /// Whether the log must be retained, because a member would otherwise need another snapshot.
+    /// Whether a transfer is running, or ended less than `RELEASE_DELAY` ago. The log must then be retained, or the receiver would need
+    /// another snapshot.
     pub fn need_log(&self) -> bool {
         self.running.load(Ordering::Relaxed) > 0 || (self.clock)() < *lock(&self.keep_log_until)
     }

@@ -15,9 +15,10 @@ use bytes::Bytes;
 /// The maximum size of one file read, unless a single entry is larger. Longer ranges take several reads.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
-/// Consecutive entries that are fetched with a single read.
+/// Consecutive entries of one segment that are fetched with a single read.
 struct EntryRun {
     segment: Segment,
+    /// The log index of the first entry.
     first: u64,
     locations: Vec<RecordLocation>,
 }
@@ -62,7 +63,8 @@ impl EntryRun {
     }
 }
 
-/// Returns the entries in `[start, end)` that the log holds.
+/// Returns the entries in `[start, end)` that the log holds. Stops after the entry with which their total size reaches `max_bytes`, so the
+/// first entry is returned whatever its size.
 pub(super) fn entries(shared: &WalShared, start: u64, end: u64, max_bytes: usize) -> Result<Vec<LogEntry>> {
     loop {
         let mut runs: Vec<EntryRun> = Vec::new();
