@@ -9,7 +9,7 @@
 //! | you need | use |
 //! |---|---|
 //! | a durable store in one program, or one member of a cluster that you configure like etcd | [`Server`] |
-//! | one replicated store in all machines of your platform, which choose the servers themselves | [`embed::Node`] |
+//! | one replicated store across all machines of your platform, with the servers chosen automatically | [`embed::Node`] |
 //! | a quorate or etcd cluster that runs elsewhere | [`Client::remote`] |
 //!
 //! All three give you the same [`Client`], so the rest of your program does not depend on the choice.
@@ -163,7 +163,7 @@ pub mod reexports {
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
-// The name up to release 0.1.5.
+// `ctl` was named `operator` up to release 0.1.5.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub use ctl as operator;

@@ -44,7 +44,8 @@ impl Schedule {
         Schedule { timetable, jitter, retries: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX) }
     }
 
-    /// The first attempt after `after`, if any, given whether the previous attempt has failed.
+    /// The first attempt after `after`: a retry if the previous attempt `has_failed` and the retry comes before the next scheduled time,
+    /// and otherwise the scheduled backup. `None` if there is neither.
     pub fn next(&mut self, after: SystemTime, has_failed: bool) -> Option<Attempt> {
         let scheduled = self.timetable.next(after);
         if has_failed {
@@ -58,7 +59,8 @@ impl Schedule {
         Some(Attempt { due: scheduled? + self.delay(), is_retry: false })
     }
 
-    /// When to make up for a missed backup, given the time of the `newest` one; `None` if none was missed.
+    /// When to make up for a missed backup, given the time of the `newest` one; `None` if none was missed. If there is no backup yet, the
+    /// first is due after [`FIRST_BACKUP_DELAY`].
     pub fn make_up(&self, newest: Option<SystemTime>, now: SystemTime) -> Option<SystemTime> {
         let Some(newest) = newest else { return Some(now + FIRST_BACKUP_DELAY) };
         // The missed time may be so recent that its random delay has not passed yet.
@@ -87,7 +89,8 @@ pub(super) async fn sleep_until(due: SystemTime) -> Result<(), SystemTime> {
     }
 }
 
-/// How long to sleep before the clock is read again; `None` once `due` is reached.
+/// How long to sleep before the clock is read again; `None` once `due` is reached. Fails with `now` if that is earlier than `before`, the
+/// previous reading.
 fn next_sleep(before: SystemTime, now: SystemTime, due: SystemTime) -> Result<Option<Duration>, SystemTime> {
     if now < before {
         return Err(now);

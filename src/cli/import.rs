@@ -155,8 +155,8 @@ fn apply_etcd_settings(options: &mut RestoreOptions, settings: ServerSettings, e
         options.etcd_wal_dir = settings.config.wal_dir;
     }
 
-    // The limit decides the outcome of the membership changes in etcd's WAL. It may be given to `import` or in etcd's settings, and the
-    // higher value wins.
+    // The learner limit decides the outcome of the membership changes in etcd's WAL. The limit may be given to `import` or in etcd's
+    // settings, and the higher value wins.
     options.etcd_max_learners = options.etcd_max_learners.max(settings.config.max_learners);
 }
 

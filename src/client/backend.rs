@@ -76,8 +76,8 @@ macro_rules! calls {
                     ClientBackend::Remote(remote) => span.in_scope(|| call_remote(remote, $($arg),*)).await,
                     ClientBackend::Routed(router) => loop {
                         let route = router.route();
-                        // Try the member in this process, unless the route bypasses it, and then the other servers. `None` means that the
-                        // route was replaced while the call waited for a server to become known. The loop then starts over.
+                        // Try the member in this process, unless the route bypasses it, and then the other servers. The block yields the
+                        // call's outcome, or `None` if the route was replaced before the call was sent. The loop then starts over.
                         let call = async {
                             if let Some(local) = route.local() {
                                 let outcome = match local.upgrade() {
@@ -95,6 +95,8 @@ macro_rules! calls {
                                     outcome => return Some(outcome),
                                 }
                             }
+                            // Wait until a server is known. The wait yields `None` if the route is replaced first, and `?` passes that on.
+                            // It yields an error if it times out or the client stops.
                             if !route.remote.has_endpoints() && let Err(err) = route.wait_for_endpoints(&mut wait_deadline).await? {
                                 return Some(Err(err));
                             }
@@ -105,6 +107,7 @@ macro_rules! calls {
                             outcome = call.instrument(span.clone()) => if let Some(outcome) = outcome {
                                 break outcome;
                             },
+                            // The route was replaced: drop an idempotent call, and repeat it on the new route.
                             () = route.replaced.cancelled(), if $kind.is_idempotent => {}
                         }
                     },
@@ -124,8 +127,8 @@ calls! {
     lease_revoke(request: LeaseRevokeRequest) -> LeaseRevokeResponse, methods::LEASE_REVOKE.kind;
     /// Renews a lease. The TTL is 0 if the lease does not exist.
     lease_renew(id: i64) -> etcdserverpb::LeaseKeepAliveResponse, methods::LEASE_KEEP_ALIVE.kind;
-    /// As `lease_renew`, for a lease that is about to expire: if the current member does not respond within `timeout`, all members are
-    /// tried. On a retry, all members are tried immediately.
+    /// As `lease_renew`, for a lease that is about to expire, and returns only the TTL. If the current member does not respond within
+    /// `timeout`, all members are tried. On a retry, all members are tried immediately.
     lease_renew_urgently(id: i64, timeout: Duration, is_retry: bool) -> i64, methods::LEASE_KEEP_ALIVE.kind;
     lease_time_to_live(id: i64) -> Option<LeaseTime>, methods::LEASE_TIME_TO_LIVE.kind;
     leases() -> Vec<i64>, methods::LEASE_LEASES.kind;

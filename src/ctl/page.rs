@@ -21,9 +21,12 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 
 const FILE_NAMES: FileNames = FileNames { ca: "--cacert", cert: "--cert", key: "--key" };
 
+/// Creates the connector for `fetch`.
+///
 /// # Errors
 /// `Config` for a TLS file that cannot be used.
 pub(super) fn connector(options: &RemoteOptions) -> Result<ChannelConnector> {
+    // A ready-made `connector` takes the place of the files in `options.tls`. With neither, there is no TLS.
     let tls = match &options.connector {
         None if !options.tls.is_empty() => Some(tls::connector(FILE_NAMES, &options.tls)?),
         connector => connector.clone(),
@@ -31,8 +34,10 @@ pub(super) fn connector(options: &RemoteOptions) -> Result<ChannelConnector> {
     Ok(ChannelConnector { tcp_timeout: options.connect_timeout, ca_setting: FILE_NAMES.ca, ..ChannelConnector::for_peers(tls, None) })
 }
 
+/// Fetches and parses the status of one destination.
+///
 /// # Errors
-/// The reason why there is no status.
+/// A message for the operator, which says why the status could not be fetched.
 pub(super) async fn fetch(connector: &ChannelConnector, destination: &Destination, options: &RemoteOptions) -> Result<Value, String> {
     let url = &destination.url;
     let address = url.to_string();
@@ -42,7 +47,7 @@ pub(super) async fn fetch(connector: &ChannelConnector, destination: &Destinatio
     };
     let mut request = Request::get("/status.json").header(HOST, host);
     if !options.username.is_empty() {
-        // Send the password itself. Logging in for a token would need a quorum, whereas the member can check a password alone.
+        // Send the password itself. A login for a token would need a quorum, whereas a member can check a password without one.
         let login = BASE64_STANDARD.encode(format!("{}:{}", options.username, options.password.reveal()));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));
     }

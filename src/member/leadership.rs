@@ -187,7 +187,8 @@ impl LeaderTracker {
         if self.is_learner() { Err(ApplyError::NotSupportedForLearner.into()) } else { Ok(()) }
     }
 
-    /// Whether this member is its cluster's only voter, and leads it.
+    /// Whether this member can decide alone: it is the only voter, leads, has applied an entry of its own term, and is not adding a voter.
+    /// Unlike [`Role::SoleVoter`], this also holds if there are no other members.
     pub fn is_sole_voter(&self) -> bool {
         self.is_sole_voter.load(Ordering::SeqCst)
     }
@@ -212,7 +213,8 @@ impl LeaderTracker {
         self.role.borrow().leads_peers()
     }
 
-    /// Waits until this member is the leader and has peers. The leader's background tasks wait on this.
+    /// Waits until this member is the leader and has peers: unlike for [`Role::leads`], leading alone is not enough. The leader's
+    /// background tasks wait on this.
     pub(super) async fn leads(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.roles().wait_for(|role| role.leads_peers()).await;
@@ -260,13 +262,13 @@ impl LeaderTracker {
         *lock(&self.heard) = Some(Instant::now());
     }
 
-    /// The time at which this member lost its connection to the leader; `None` unless the leader counts as lost. There are two cases:
+    /// The time at which this member lost its connection to the leader; `None` if the leader is not lost. The leader is lost in two cases:
     ///
     /// - The link's control stream has closed, the next dial has failed, and no message from the leader has arrived since. A leader whose
     ///   removal this member has applied also counts as lost, because this member then closes its streams to that leader.
-    /// - The link works in one direction only, as it may if it uses unary gRPC calls instead of peer streams: the last dial to the leader
-    ///   has failed, and yet the leader has been heard since. The result is then the time of that dial. Dials within an election timeout
-    ///   after the leader became known are ignored.
+    /// - The link works in one direction only: the last dial to the leader has failed, and yet the leader has been heard since. This can
+    ///   happen if the link uses unary gRPC calls instead of peer streams. The result is the time of that dial. Dials within an election
+    ///   timeout after the leader became known are ignored.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
         let link = self.network.transport.get(self.leader())?;
         let heard = *lock(&self.heard);
@@ -397,7 +399,7 @@ impl LeaderTracker {
     }
 }
 
-/// The highest log index known to be replicated to a member.
+/// The highest log index known to be replicated to a member; 0 if none is known, as when this member does not lead.
 pub(super) fn matched(now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
     now.replication.as_ref().and_then(|all| all.get(&id)).and_then(|matched| matched.as_ref()).map_or(0, |at| at.index)
 }

@@ -1,9 +1,12 @@
 //! Purges the log once the durable state includes its entries, and bounds the part that is retained for other members.
 //!
 //! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and for continuous backups. In addition, the
-//! last `snapshot-catchup-entries` are retained in case a member is down. The total size has a [limit](retained_bytes_max), and a member
-//! that lags further is sent a snapshot. Because the limit exceeds the size of the state, such a snapshot is smaller than the log that it
-//! replaces. The log is stored in files called *segments*. A damaged segment, and those before it, are never retained.
+//! last `snapshot-catchup-entries` are retained in case a member is down.
+//!
+//! The retained log has a [size limit](retained_bytes_max), and a member that lags further is sent a snapshot. Because the limit exceeds
+//! the size of the state, that snapshot is smaller than the entries that the member lacks. While the disk is full, the limit is 0.
+//!
+//! The log is stored in files called *segments*. A damaged segment, and those before it, are never retained.
 //!
 //! A member without peers keeps `snapshot-catchup-entries` too. An operator who copies the files of a running member may get the state
 //! first and the log later. Such a copy can start only if its log still reaches back to its state.
@@ -53,7 +56,7 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         was_damaged = is_damaged;
 
         let mut index = *durable.borrow_and_update();
-        // `durable` changes only when the state is synced. In two cases no sync may come, so ask the state machine instead:
+        // `durable` changes only when the state is synced. In two cases no sync may come, so ask the state machine how far to purge:
         // - The state is *detached*: it does not apply Raft's entries at present. For example, it was fetched from a peer and is ahead of
         //   Raft, and is not synced again until the log has caught up.
         // - A segment is damaged. It must be purged even if the member has been idle since it started.
@@ -63,8 +66,8 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         }
 
         let is_disk_full = background.is_full() || ctx.wal.space_low();
-        // The end of these conditions does not change `durable`, so they are polled. `need_log` holds while a snapshot is being sent, and
-        // for a while afterwards.
+        // The end of these conditions does not change `durable`, so they are polled. The last one, `need_log`, holds while a snapshot is
+        // being sent, and for a while afterwards.
         let is_polling = is_disk_full || is_detached || is_damaged || ctx.machine.transfers.need_log();
         if index > 0 {
             let retained_bytes = if is_disk_full { 0 } else { retained_bytes_max(&background) };
@@ -105,7 +108,8 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     }
     let durable = durable.min(registered());
 
-    // The entries up to `forced` exceed the size limit or lie in or before a damaged segment, so they go even if they are needed.
+    // `first_within` skips the segments beyond the size limit, and also any damaged segment and those before it. Their entries, up to
+    // `forced`, are purged even if they are needed.
     let first_within_limit = if environment::has_planted_bug(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
     // Purge the entries that no member and no backup needs, and at least those up to `forced`.

@@ -40,7 +40,7 @@ pub(crate) struct RaftService {
     admission: Mutex<()>,
 }
 
-/// Counts an append in `appending_bytes` until the append is answered or dropped.
+/// Counts an append in `appending_bytes` until the append is answered or dropped. The fields are that counter and the append's size.
 struct Appending<'a>(&'a AtomicUsize, usize);
 
 impl Drop for Appending<'_> {
@@ -83,8 +83,8 @@ impl RaftService {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
 
         // A peer that uses unary gRPC calls instead of peer streams sends its heartbeats as empty appends. Such a heartbeat may overtake
-        // the entries that wait here. But if its `previous` entry is not in the log yet, that entry may be among them, so the heartbeat
-        // waits its turn.
+        // the entries that wait here, if it names no `previous` entry or one that is in the log. Otherwise `previous` may be among the
+        // waiting entries, so the heartbeat waits its turn.
         let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
         let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
 
@@ -154,7 +154,8 @@ impl RaftService {
         Ok(rpc::append_answer(answer))
     }
 
-    /// Handles a heartbeat, whose `previous` is an entry that this member has acknowledged.
+    /// Handles a heartbeat. Its `previous`, if any, is an entry that this member has acknowledged. A request with entries is handled as an
+    /// append.
     pub async fn heartbeat(&self, request: AppendRequest) -> Result<AppendResponse> {
         if !request.entries.is_empty() {
             return self.append(request).await;
@@ -179,7 +180,8 @@ impl RaftService {
         Ok(answer)
     }
 
-    /// Handles a leadership transfer from the leader. If this member is the transferee, it stands for election.
+    /// Handles a leadership transfer from the leader. If this member is the transferee, it stands for election, or refuses if it is unfit
+    /// to lead.
     pub async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse> {
         let problem = self.fitness.problem();
         if request.to == self.ctx.id() && !problem.may_lead() {

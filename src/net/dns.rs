@@ -1,7 +1,8 @@
-//! Lookups that `getaddrinfo` does not support (SRV records, all names of an address) or that must not block a thread.
+//! A DNS resolver, for lookups that `getaddrinfo` does not support (SRV records, all names of an address) or that must not block a thread.
 //!
 //! Like the resolver in etcd's release binaries, this reads `/etc/hosts` and then queries the name servers in `/etc/resolv.conf`, with that
-//! file's search domains, timeout and attempts. Dropping a lookup cancels it.
+//! file's search domains, timeout and attempts. A name or an address that does not exist yields an empty list, not an error. Dropping a
+//! lookup cancels it.
 //!
 //! hickory-resolver implements the protocol, with EDNS and TCP. This module chooses the names and servers to query, because hickory's own
 //! `Resolver` differs from etcd's in three ways (a *denial* is a response without records):
@@ -35,9 +36,10 @@ pub(crate) const REFUSED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 /// How long to wait for a name server before also querying the next one.
 const STAGGER: Duration = Duration::from_millis(500);
 
-/// Once a name server has denied a query, the silent servers that are listed before it are awaited only until this time after the start of
-/// the query. The time is short because the check of a peer's certificate allows only a few seconds for the whole search list. Lookups of
-/// SRV records instead wait for the timeout in `/etc/resolv.conf`.
+/// How long a denial waits for silent servers that are listed before the denying one, measured from the start of the query.
+///
+/// The time is short because the check of a peer's certificate allows only a few seconds for the whole search list. It does not apply to
+/// lookups of SRV records, which wait for the timeout in `/etc/resolv.conf`.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A resolver with a snapshot of the system's name configuration.
@@ -47,7 +49,7 @@ pub(crate) struct Resolver {
     config: resolv_conf::Config,
     /// Whether [`SILENCE_TIMEOUT`] has expired once. Later lookups do not wait for it again.
     has_silent_server: AtomicBool,
-    /// Whether `getaddrinfo` has the same configuration.
+    /// Whether the configuration comes from the system's files, so that `getaddrinfo` can serve as a fallback.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub is_system: bool,
 }
@@ -71,7 +73,7 @@ impl Resolver {
     /// Looks up the names of an address, in lower case and without a trailing dot.
     ///
     /// # Errors
-    /// Fails if no name server responds. In all lookups, a name or an address that does not exist yields an empty list.
+    /// Fails if the query fails at every name server, for example by a timeout or a refusal.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub async fn names(&self, ip: IpAddr) -> io::Result<Vec<String>> {
         let query = Query::query(ip.into(), RecordType::PTR);

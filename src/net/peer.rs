@@ -99,7 +99,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
     /// Checks that the certificate of a new stream is valid for its sender.
     fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status>;
 
-    /// The incarnation that another member has published. It identifies that member's data directory.
+    /// The *incarnation* that another member has published: a number that identifies that member's data directory.
     fn incarnation(&self, id: u64) -> Option<u64>;
 
     /// Serves a call. The futures for one stream are first polled in the order in which the calls arrived.
@@ -117,17 +117,17 @@ struct Local {
     counters: Arc<Counters>,
     closed: Arc<ClosedConnections>,
     connector: ChannelConnector,
-    /// Pings are due at multiples of `ping_interval` since `epoch`, the time at which the transport was created. The pings of all streams
-    /// thus share a wake-up.
+    /// Pings are due at multiples of `ping_interval` since `epoch`, so that the pings of all streams share a wake-up.
     ping_interval: Duration,
+    /// When the transport was created. Unrelated to the client's epochs.
     epoch: Instant,
     /// Whether to dial streams; otherwise all calls are unary.
     has_streams: bool,
     handler: OnceLock<Box<dyn Handler>>,
     /// Used as a signal: it is cancelled when the transport starts. The links wait for that before they dial.
     started: CancellationToken,
-    /// This member's view of its own fitness to lead and to serve clients, which it reports in its pings. Each change also makes every
-    /// stream recheck that its peer is admitted.
+    /// This member's *condition*: its view of its own fitness to lead and to serve clients, which it reports in its pings. Each change also
+    /// makes every stream recheck that its peer is admitted.
     condition: watch::Sender<Condition>,
     /// Notified when a member becomes connected, or is *lost*: its control stream has closed, and the next dial has failed.
     changes: watch::Sender<()>,
@@ -141,7 +141,7 @@ struct Local {
 impl Local {
     fn hello(&self, to: u64, lane: Lane) -> Hello {
         let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
-        // An incarnation identifies a data directory; 0 means that it is unknown.
+        // 0 means that the other member's incarnation is unknown.
         let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
         Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into(), pings_when_idle: true }
     }
@@ -273,8 +273,8 @@ impl Transport {
         links.retain(|_, link| !link.close_if_unused());
     }
 
-    /// Serves a connection that another member has dialed and upgraded, until the connection closes. Returns the reason if the
-    /// hello is refused or does not arrive, so that the caller can record it with the address.
+    /// Serves a connection that another member has dialed and upgraded, until the connection closes. If the hello is refused, is invalid or
+    /// does not arrive, returns the reason, to be recorded with the peer's address. Otherwise returns `None`.
     pub async fn accept(&self, socket: Box<dyn ByteStream>, certificate: Option<&ClientCertificate>) -> Option<CloseReason> {
         let serve = async {
             let admit = |hello: Hello| async move {

@@ -16,7 +16,7 @@
 //! | reader | gets | and then |
 //! |---|---|---|
 //! | replication | no entries | the follower gets them from the next leader, or gets a snapshot |
-//! | the applier | blank entries; the state machine is paused, and skips them | the member fetches a peer's state with the real ones |
+//! | the applier | blank entries, which the paused state machine skips | the member fetches a peer's state that includes the lost entries |
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -133,6 +133,7 @@ impl LogStore {
         start..end
     }
 
+    /// Reads entries from the cache, or from the segments if the cache does not reach back far enough.
     fn read(&self, indexes: Range<u64>, max_bytes: usize) -> Result<Vec<RaftEntry>> {
         let cached = lock(&self.recent).get(indexes.start, indexes.end, max_bytes);
         cached.map_or_else(|| read_entries(&self.wal, indexes, max_bytes), Ok)
@@ -141,7 +142,7 @@ impl LogStore {
     /// Reads committed entries for the applier. If they are damaged, pauses the state machine, and returns blank entries with the same ids.
     fn read_to_apply(&self, indexes: Range<u64>) -> Result<Vec<RaftEntry>> {
         self.read(indexes.clone(), usize::MAX).or_else(|error| {
-            // `pause_through` returns the error instead of pausing, unless the error is damage that a peer's state can repair.
+            // `pause_through` pauses only for damage that a peer's state can repair. It returns any other error.
             self.machine.pause_through(indexes.end.saturating_sub(1), error.clone())?;
 
             let blank = |index| Some(RaftEntry { log_id: from_wal(self.wal.log_id(index)?), payload: EntryPayload::Blank });
@@ -338,7 +339,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         lock(&self.recent).purge(upto.index);
-        // Purged entries are not read again, so it does not matter when the purge becomes durable.
+        // Unlike the free function `purge`, do not wait until the purge is durable: openraft does not read purged entries again.
         self.wal.purge(to_wal(upto), Box::new(|_| ())).map_err(to_io)
     }
 }

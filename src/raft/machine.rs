@@ -1,7 +1,8 @@
 //! The state machine: a member's applied state and its position in the log.
 //!
 //! [`StateMachine`] combines the [store](Store), the [leases](Lessor), the users, the alarms and the membership. It is modified by
-//! [`apply`](super::apply). An entry that visits many keys or reaches many watches is *long*, and is applied on another thread.
+//! [`apply`](super::apply). An entry that visits many keys or reaches many watches is *long*, and is applied on another thread. Some
+//! functions must be called *between two entries*, that is, while no entry is being applied.
 //!
 //! # Replacing the state
 //! A member that lags too far is sent a snapshot. It is [built into a new state](super::transfer::build) next to the current one, and
@@ -66,7 +67,7 @@ pub(crate) struct StateMachine {
     pub lessor: Mutex<Lessor>,
     /// Set while a long write updates the lessor's lists of keys in steps, so that they are incomplete. Read it with the lessor locked.
     pub are_keys_moving: AtomicBool,
-    /// The time spent on *long* entries: those that visit many keys, and are therefore applied on a blocking thread.
+    /// The time spent on applying long entries.
     pub long_entry_times: Mutex<LongEntryTimes>,
     /// Notified whenever a lease is granted, because the new lease may expire before all other leases.
     pub leases_changed: Notify,
@@ -85,8 +86,9 @@ pub(crate) struct StateMachine {
     /// The version that all members support, once they have agreed on one.
     pub(super) cluster_version: Mutex<Option<Bytes>>,
     clock: Clock,
-    /// The [skipped time](StateMachine::skipped), and the part of it that was skipped before this member started, both in nanoseconds.
+    /// The time by which a test has [advanced the clock](StateMachine::skipped) of leases and tokens, in nanoseconds.
     skipped: AtomicU64,
+    /// The part of `skipped` that dates from before this member started.
     skipped_before: AtomicU64,
     /// An entry that takes longer than this to apply is logged.
     pub(super) slow: Duration,
@@ -307,7 +309,7 @@ impl StateMachine {
             return Err(Error::behind());
         }
         let store = self.store();
-        // Two pins keep compactions from removing the snapshot's data: `floor` for the history, and `pin(0)` for the newest revision.
+        // Two pins keep compactions from removing the snapshot's data: `floor` at the oldest revision, and `pin` at the newest (`0`).
         let PinnedHistory { pin: floor, compacted, .. } = store.pin_history();
         let position = self.applied();
         let metas = self.metas();
@@ -417,8 +419,8 @@ impl StateMachine {
         }
         let applied = lock(&self.applied);
         let membership = applied.membership.membership();
-        // The other voters are known to be correct only if they are a majority. An alarm may name a removed member, and 0 stands for an
-        // unknown member.
+        // The voters without an alarm are known to be correct only if they are a majority. An alarm for a removed member does not count
+        // against them. The id 0 stands for an unknown member.
         let sound = membership.voter_ids().filter(|id| !corrupt.contains(id)).count();
         corrupt.contains(&0) || sound * 2 <= membership.voter_ids().count()
     }

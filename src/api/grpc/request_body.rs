@@ -1,4 +1,4 @@
-//! The body of a gRPC request.
+//! Reads the body of a gRPC request: directly if it is a single message, and through a buffer if it is a stream of messages.
 //!
 //! Flow control counts bytes, but h2 also limits the number of small frames that it buffers, and closes the connection beyond that limit. A
 //! client may send thousands of tiny messages, such as lease renewals, while the handler is busy. The frames of a request stream are
@@ -23,6 +23,7 @@ const CHUNK_BYTES: usize = 16 << 10;
 pub(super) enum RequestBody {
     /// The body of a request with a single message, read directly from h2 as it arrives.
     Direct(RecvStream),
+    /// The body of a request stream. See [`buffered`](Self::buffered).
     Buffered(Arc<Mutex<Buffered>>),
 }
 
@@ -81,6 +82,7 @@ impl Buffered {
     }
 }
 
+/// Returns `data`, after opening the stream's window by its length.
 fn released(body: &mut RecvStream, data: Bytes) -> Bytes {
     // An error means that the stream was reset.
     let _ = body.flow_control().release_capacity(data.len());

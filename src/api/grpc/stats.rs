@@ -23,7 +23,7 @@ use crate::util::log_limiter::LogLimiter;
 #[derive(Default)]
 pub(crate) struct ResponseStats {
     pub size: usize,
-    /// The `response_count` in the log. As in etcd, it is the number of keys in a Range's range, or deleted by a DeleteRange; otherwise 0.
+    /// The `response_count` in the log, as in etcd: the `count` of a Range, the number of keys that a DeleteRange has deleted, or else 0.
     pub count: i64,
     /// The number of deleted keys, for samples. Unlike `count`, it includes the deletions of a Txn.
     pub deleted_keys: u64,
@@ -71,6 +71,7 @@ impl CallStats {
         let load = Load { deleted_keys: response.deleted_keys, ..Load::of_request(call.message.len(), response.size, took) };
         self.sample(call, in_flight, &keys.key, || load);
 
+        // The log is rate-limited. `unreported` is the number of slow calls that were left out since the last line.
         if took > self.slow
             && let Some(unreported) = self.log.admit()
         {

@@ -1,7 +1,8 @@
 //! Accounts for the memory of request headers and frames before the server sees them.
 //!
-//! h2 buffers a request's headers until the request is accepted, and they can be as large as a token that lists all of a user's groups.
-//! [`HeaderMeter`] inspects the incoming bytes to measure each *block*, which is the encoded headers of one request:
+//! h2 buffers a request's headers until the server *accepts* the request, that is, takes it from h2. The headers can be as large as a token
+//! that lists all of a user's groups. [`HeaderMeter`] inspects the incoming bytes to measure each *block*, which is the encoded headers of
+//! one request:
 //!
 //! ```text
 //! HEADERS 16 KiB | CONTINUATION 16 KiB | CONTINUATION ..     one block: counted from its first byte
@@ -53,12 +54,13 @@ pub(super) struct HeaderMeter {
     frames: FrameScanner,
     /// Whether the current frame belongs to a header block.
     is_block: bool,
-    /// The size of the latest header block, and whether more of its frames will follow.
+    /// The bytes of the latest header block that have been read so far.
     block: usize,
+    /// Whether more frames of the latest block will follow.
     is_open: bool,
     /// Estimated memory of the *waiting* blocks: those that precede the latest block, and whose requests have not been accepted yet.
     waiting: usize,
-    /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
+    /// The current batch: `.0` is its number of frames, and `.1` the estimated memory of its complete header blocks.
     batch: (usize, usize),
     /// Charges the memory pool with the estimate for the waiting blocks and the latest one.
     held: Charge,
@@ -154,8 +156,8 @@ impl HeaderMeter {
     /// Releases the estimate for complete blocks. Call it once their requests have been accepted and are counted by their calls.
     pub fn accepted(&mut self) {
         self.waiting = 0;
-        // The latest block stays counted if more of its frames (`is_open`), or the rest of its current frame, are still to come.
-        // `payload_left` is `None` within the next frame's header, so the current frame is complete then too.
+        // Release the latest block too if it is complete: no more of its frames will follow, and none of them is partly read.
+        // `payload_left` is `None` within the next frame's header, which also means that the previous frame is complete.
         if !self.is_open && (!self.is_block || self.frames.payload_left().is_none_or(|left| left == 0)) {
             self.block = 0;
         }

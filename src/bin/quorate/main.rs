@@ -83,12 +83,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// The error for a variant of one of the library's non-exhaustive commands that the binary does not handle.
+/// The error for a command that the binary does not know. The library's command enums are non-exhaustive, so each match needs this case.
 fn unsupported() -> Error {
     Error::Config("this command is not supported".into())
 }
 
-/// Reports the error of a command, if any.
+/// Converts a command's outcome to an exit code, and prints its error, if any. `Error::Config` counts as a usage error.
 fn report(outcome: Result<(), Error>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -120,13 +120,13 @@ fn print_log(print: &PrintLog) -> ExitCode {
     }
 }
 
-/// Reports an error.
+/// Prints an error, and returns the exit code 1.
 fn failure(error: &Error) -> ExitCode {
     output::complain(ownership::describe(error));
     ExitCode::FAILURE
 }
 
-/// Reports an invalid configuration.
+/// Prints a configuration error with a pointer to the help, and returns [`EXIT_USAGE`].
 fn usage(error: &Error) -> ExitCode {
     let help = cli::help_command(&std::env::args_os().nth(1).unwrap_or_default());
     output::complain(format_args!("{error}\nSee `{help}`."));
@@ -152,6 +152,7 @@ fn embed() -> ExitCode {
     exit_code(served, "the node failed")
 }
 
+/// Runs a standalone member until it stops.
 fn serve(run: Run) -> ExitCode {
     let _installed = match logging::install(&run.log, SystemTime::now) {
         Ok(installed) => installed,

@@ -1,9 +1,10 @@
-//! The caller of a Lock or Election call, which may wait for longer than its token is valid.
+//! Keeps the caller of a Lock or Election call authenticated, because the call may wait for longer than its token is valid.
 //!
 //! The *auth revision* counts the changes to users and roles. A request with an older auth revision than the member's is rejected.
 //!
-//! A token has to be valid when its call begins. From then on the call acts as that user, with the user's current permissions, for as long
-//! as the password stays the same. So it outlasts the expiry of its token, but not a change that is meant to lock its owner out.
+//! A token has to be valid when its call begins. From then on the call acts as the token's user, with that user's current permissions, for
+//! as long as the password stays the same. So the call survives the expiry of its token, but not a change that is meant to lock the user
+//! out.
 
 use bytes::Bytes;
 
@@ -57,8 +58,8 @@ impl Login {
                 return auth.user(&caller.user).map(|user| Login { password_hash: user.password.clone(), user: caller.user });
             }
 
-            // The users may have changed between the two lookups, so try again. If the caller's auth revision is then the same, the token
-            // itself predates a change.
+            // The caller's auth revision is outdated. The users may just have changed between the two lookups above, so try again. If the
+            // next round yields the same outdated revision, the token itself predates a change.
             if outdated.replace(caller.revision) == Some(caller.revision) {
                 return None;
             }

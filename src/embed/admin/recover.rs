@@ -5,6 +5,7 @@
 //! - *Builder*: the node chosen to build a new cluster from its source.
 //! - *Survey*: asking the nodes for their state and sources. A `Census` holds the answers.
 //! - *Unbound* node: one without a cluster.
+//! - *Subject*: the recovery that a command tracks, whether this command or another operator has started it.
 //!
 //! A recovery takes two calls. `Admin::plan_recovery` surveys the nodes, and returns a plan for the operator to confirm. `Admin::recover`
 //! then runs the driver, which calls the transport, `Nodes`, for each step:
@@ -187,8 +188,8 @@ pub struct Recovered {
 
 impl Admin {
     /// Finds out how a cluster that has lost its quorum, or has diverged, can be recovered, and changes nothing. It asks every node that is
-    /// in `JOIN` or known to another node. It then compares what the nodes have: their servers' data, the data kept from former servers,
-    /// and their backups.
+    /// in `JOIN` or known to another node. It then compares the nodes' sources: their servers' data, the data kept from former servers, and
+    /// their backups.
     ///
     /// # Errors
     /// `Unavailable` if no node answers. `Ineligible` with one of these reasons:
@@ -236,8 +237,10 @@ impl Admin {
     }
 
     /// Carries out a plan, and waits until the cluster has as many servers as the running nodes allow. Then waits up to 10 s more for those
-    /// nodes to report that they can write. With continuous backups, it first watches the backup store for up to 45 s, to see whether the
-    /// missing servers still run. Without continuous backups, make sure that those servers are really lost: a partition looks the same.
+    /// nodes to report that they can write.
+    ///
+    /// With continuous backups, this call first watches the backup store for up to 45 s, to see whether the missing servers still run.
+    /// Without continuous backups, make sure that those servers are really lost: a partition looks the same.
     ///
     /// No data is deleted. After an interruption, plan and call this again.
     ///
@@ -331,6 +334,8 @@ impl Transport for Nodes<'_> {
     /// The survey, and the number of servers that the cluster had.
     type Answers = (Census, u32);
 
+    /// Surveys the nodes again, and returns the plan that their answers now lead to. `None` if another operator's recovery has begun
+    /// meanwhile; the driver then only observes.
     async fn replan(&mut self) -> Result<Option<(Plan, (Census, u32))>> {
         let (plan, subject) = (self.plan, &mut self.subject);
 
@@ -341,7 +346,7 @@ impl Transport for Nodes<'_> {
         let census = self.admin.survey_sources(urls, &silent).await;
         subject.nodes.extend(census.nodes());
 
-        // `planned` is the node that the operator's plan has chosen.
+        // Check on the node that the confirmed plan has chosen, named `planned` here.
         if let Some((NodePlan { node: Some(planned), .. }, _)) = &plan.planned {
             // If the planned node is already in the new cluster, another operator has started the same recovery.
             if census.answers().any(|node| node.who.peer_url == planned.peer_url && subject.has_joined(node)) {

@@ -8,7 +8,7 @@
 //! of that record, and earlier releases must be able to reproduce the hash.
 //!
 //! # Invariants
-//! - The number is never below an explicit `KV_SERVERS`.
+//! - The number is never above [`SERVERS_MAX`]. Within that limit, it is never below an explicit `KV_SERVERS`.
 //! - Voters that remain after `KV_SERVERS` was lowered count as surplus, and do not raise the target.
 
 use crate::proto::node::ServerTarget;
@@ -30,7 +30,7 @@ impl ServerSetting {
         ServerTarget { servers: voters as u32, as_of, setting: self.encoded(), is_recovering: false }
     }
 
-    /// The desired number of servers. `auto` is the number that `KV_SERVERS=auto` stands for.
+    /// The desired number of servers. The argument `auto` is the number that the setting `KV_SERVERS=auto` stands for.
     pub fn desired(self, stored: Option<ServerTarget>, auto: usize) -> usize {
         // A target applies only under the setting that it was stored with. Use the larger of the target and an explicit setting, or `auto`
         // if there is neither.
@@ -38,8 +38,11 @@ impl ServerSetting {
         stored.max(self.0).unwrap_or(auto).min(SERVERS_MAX)
     }
 
-    /// The target to store if the voters have reached the desired number, or have grown beyond it; otherwise `None`. `founders` is the
-    /// number of servers that the cluster began with. `voters` is the number in the current membership, whose log index is `as_of`.
+    /// The target to store after the voters have changed; `None` if no new target is needed. One is needed if the voters have newly reached
+    /// the desired number, or have grown beyond it.
+    ///
+    /// `founders` is the number of servers that the cluster began with. `voters` is the number in the current membership, whose log index
+    /// is `as_of`.
     pub fn after_change(
         self,
         stored: Option<ServerTarget>,
@@ -65,14 +68,16 @@ impl ServerSetting {
         ServerTarget { is_recovering: true, ..self.target(servers as usize, 0) }
     }
 
-    /// The target to store after an operator has removed a voter. The removal lowers the target only if an odd number of voters remains.
-    /// If the voter was dead, at least the configured number must remain too, or three with `auto`.
+    /// The target to store after an operator has removed a voter, leaving `voters`; `None` if the target stays as it is. The removal lowers
+    /// the target only if `voters` is odd. If the removed voter was dead, `voters` must also be at least `KV_SERVERS`, or at least three
+    /// with `KV_SERVERS=auto`.
     pub fn after_removal(self, was_alive: bool, voters: usize, as_of: u64) -> Option<ServerTarget> {
         (voters % 2 == 1 && (was_alive || voters >= self.0.unwrap_or(3))).then(|| self.target(voters, as_of))
     }
 }
 
-/// The newer of two targets.
+/// The newer of two targets, by log index. At the same index, a recovery's first target loses. The other fields only break ties, so that
+/// all nodes choose the same target.
 pub(in crate::embed) fn newer(own: Option<ServerTarget>, other: Option<ServerTarget>) -> Option<ServerTarget> {
     own.into_iter().chain(other).max_by_key(|target| (target.as_of, !target.is_recovering, target.servers, target.setting))
 }

@@ -46,6 +46,7 @@ fn has_put(txn: &TxnRequest) -> bool {
     })
 }
 
+/// `problem` names only a member's most serious problem, whereas `is_disk_full` is set even if there is a worse one.
 fn is_full(condition: &Condition) -> bool {
     condition.is_disk_full || condition.problem() == Problem::DiskFull
 }
@@ -62,7 +63,7 @@ impl Fitness {
     /// - The connected voters are a quorum.
     /// - The voters that can take puts are not a quorum.
     pub fn is_quorum_full(&self) -> bool {
-        // Every proposal asks this, so the cheapest condition comes first.
+        // The three conditions are tested in the order above. Every proposal asks this, so the cheapest comes first.
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
         let is_any_full = self.is_disk_full() || stored.voter_ids().any(|id| self.condition_of(id).as_ref().is_some_and(is_full));
         is_any_full && self.is_quorum_with(true, |_| true) && !self.is_quorum_with(!self.is_disk_full(), takes_puts)
@@ -82,7 +83,7 @@ impl Fitness {
         })
     }
 
-    /// The condition of another member, if it is connected.
+    /// The condition that another member has reported, or the default if it has reported none. `None` if the member is not connected.
     pub(in crate::member) fn condition_of(&self, id: u64) -> Option<Condition> {
         let link = self.ctx.network.transport.get(id).filter(|link| link.is_connected())?;
         Some(link.condition().unwrap_or_default())

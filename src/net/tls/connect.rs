@@ -1,4 +1,6 @@
-//! The client side of TLS. The member's certificate must be issued by a trusted CA, for the requested host.
+//! The client side of TLS. The server's certificate must be issued by a trusted CA, for the requested host.
+//!
+//! Common errors are reported in the wording of Go's TLS library, as in etcd. The function `reason` supplies that wording.
 
 use std::fmt;
 use std::io::{self, IoSlice};

@@ -55,9 +55,9 @@ struct Checked<T> {
     last: Instant,
     /// Whether a check is running.
     running: bool,
-    /// The files' stamps at the last read.
+    /// The files' stamps at the last attempt to build the value.
     stamps: Vec<Stamp>,
-    /// Whether the last read failed.
+    /// Whether that attempt failed. The next check then tries again, even if the files are unchanged.
     failed: bool,
 }
 
@@ -124,6 +124,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
             Err(err) if changed => {
                 tracing::error!(error = %err, "failed to reload the changed certificates; the old ones stay in use")
             }
+            // A retry with unchanged files: the failure has already been logged.
             Err(_) => {}
         }
     }

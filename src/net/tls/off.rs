@@ -56,6 +56,7 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
+    /// Always succeeds, because the validation of the configuration has already rejected `https` URLs.
     pub fn open(_: &Config) -> Result<Tls> {
         Ok(Tls::default())
     }
@@ -113,13 +114,13 @@ impl Connector {
     }
 
     /// # Errors
-    /// None.
+    /// Never fails: no `Connector` exists to call this on.
     pub async fn shake<S>(&self, _: &str, _: S) -> io::Result<S> {
         match *self {}
     }
 
     /// # Errors
-    /// None.
+    /// Never fails: no `Connector` exists to call this on.
     pub async fn shake_http1<S>(&self, _: &str, _: S) -> io::Result<S> {
         match *self {}
     }

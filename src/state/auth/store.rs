@@ -44,7 +44,7 @@ const META_USER: &[u8] = b"auth/user/";
 const META_ROLE: &[u8] = b"auth/role/";
 /// A user or role that is too large for one entry is stored in parts. The first part has the usual name. Each further part, a *continuation
 /// part*, is named with this prefix, the four-byte part number, and the name of the first part. `auth/part/` sorts before `auth/role/` and
-/// `auth/user/`, so a load in name order reads the continuation parts first, each value's in the order of their numbers.
+/// `auth/user/`. So a load in name order reads all continuation parts before any first part, and in the order of their numbers.
 const META_PART: &[u8] = b"auth/part/";
 
 /// Size of one part of an oversized value. A part and its name must fit within the storage's limit for one value.
@@ -197,6 +197,7 @@ impl AuthStore {
     }
 }
 
+/// The name and value of a metadata entry.
 type StoredPair = (Vec<u8>, Bytes);
 
 fn stored_name(prefix: &[u8], name: &str) -> Vec<u8> {
@@ -493,7 +494,7 @@ impl AuthStore {
     /// Checks that the caller is authenticated, as any user.
     ///
     /// # Errors
-    /// `UserEmpty`.
+    /// `InvalidAuthToken`; `UserEmpty` if the caller has sent no credentials.
     pub fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {
         if self.is_open_to(caller) {
             return Ok(());
@@ -506,7 +507,7 @@ impl AuthStore {
     /// Checks that the caller may manage the cluster, which requires the role `root`.
     ///
     /// # Errors
-    /// `UserEmpty`, `UserNotFound`, `PermissionDenied`.
+    /// `InvalidAuthToken`, `UserEmpty`, `UserNotFound`, `PermissionDenied`.
     pub fn check_admin(&self, caller: &Caller) -> Result<(), ApplyError> {
         if self.is_open_to(caller) {
             return Ok(());
@@ -537,8 +538,9 @@ impl AuthStore {
         self.check_admin(caller).or_else(|refused| if self.has_role(&caller.user, role) { Ok(()) } else { Err(refused) })
     }
 
-    /// Checks that the caller's credentials are still current. Used after a read whose permission was checked beforehand. A caller with
-    /// revision 0, such as the host, has no credentials that could be outdated.
+    /// Checks that the caller's auth revision equals this store's: unlike in the permission checks, a higher one is refused too. Used after
+    /// a read whose permission was checked beforehand. A caller with revision 0, such as the host, has no credentials that could be
+    /// outdated.
     ///
     /// # Errors
     /// `InvalidAuthToken` (for a Txn without operations, no other check detects an invalid token); `AuthOldRevision`.
@@ -550,7 +552,7 @@ impl AuthStore {
     /// Checks that the caller may read these keys.
     ///
     /// # Errors
-    /// `UserEmpty`, `AuthOldRevision`, `PermissionDenied`.
+    /// `InvalidAuthToken`, `UserEmpty`, `AuthOldRevision`, `PermissionDenied`.
     pub fn check_range(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {
         permitted(self.keys_of(caller, Access::Read)?.is_none_or(|keys| keys.covers(key, range_end)))
     }
@@ -608,6 +610,7 @@ impl AuthStore {
         }
         match leases.keys(lease) {
             Some(keys) if !keys.is_empty() => permitted(self.keys_of(caller, access)?.is_none_or(|granted| granted.covers_all(keys))),
+            // A lease that does not exist, or has no keys, needs no permission.
             _ => Ok(()),
         }
     }

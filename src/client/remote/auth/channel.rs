@@ -84,7 +84,7 @@ impl AuthConnector {
     /// Reads the TLS files named in the options.
     ///
     /// # Errors
-    /// `Config`: a file is missing, unreadable or invalid.
+    /// `Config`: the options are invalid, or a file is missing, unreadable or invalid.
     pub fn new(options: &RemoteOptions) -> Result<AuthConnector> {
         options.validate()?;
         // The first arm that applies wins. A ready-made `connector` takes the place of the files in `options.tls`.
@@ -178,8 +178,8 @@ impl Service<Request<Body>> for AuthChannel {
         if let Some(token) = self.forwarded.as_ref().map_or_else(|| self.credentials.token(), |caller| caller.token.clone()) {
             request.headers_mut().insert(TOKEN, token);
         }
-        // A member answers a Snapshot call with a native backup if the call has the header `BACKUP` or names the cluster. So a call that
-        // wants etcd's format must omit the cluster ID. That is safe, because the connection's cluster was checked before the call.
+        // A member answers a Snapshot call with a native backup if the call has the header `BACKUP` or `CLUSTER`. So a call that wants
+        // etcd's format must omit the cluster ID. That is safe, because the connection's cluster was checked before the call.
         let is_etcd_snapshot = request.uri().path() == SNAPSHOT.path && !request.headers().contains_key(BACKUP);
         if !is_etcd_snapshot && let Some(cluster) = &self.cluster {
             request.headers_mut().insert(CLUSTER, cluster.clone());
@@ -194,6 +194,7 @@ impl Service<Request<Body>> for AuthChannel {
             None => response.right_future(),
         };
 
+        // If the channel is observed, record each frame of the response as activity.
         let Some(activity) = self.activity.clone() else { return response.boxed() };
         let record = move |frame| {
             activity.record();
