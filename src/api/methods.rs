@@ -1,5 +1,5 @@
-//! Every method of etcd's API, with its kind. The kind says whether a client or a proxy may repeat a call, and whether read-only
-//! credentials may make it. [`OnlyReads`] enforces the latter on the server.
+//! Every method of etcd's API, with its kind. The kind says whether a client or a proxy may repeat a call, and whether the call only reads.
+//! On the server, [`OnlyReads`] restricts callers with read-only credentials to reads.
 
 use http::HeaderName;
 use prost::Message;
@@ -181,8 +181,8 @@ pub(super) struct OnlyReads;
 
 impl Interceptor for OnlyReads {
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
-        // `/grpc.` covers health checks and reflection. `request` is `None` for a stream of requests. `kind` is `None` for an unknown
-        // method or an undecodable request, and both are refused.
+        // `/grpc.` covers health checks and reflection. `request` is `None` for a stream of requests, which is judged by its method alone.
+        // `kind` is `None` for an unknown method or an undecodable request, and both are refused.
         let kind = match request {
             _ if path.starts_with("/grpc.") => Some(READ),
             Some(request) if path == TXN.path => TxnRequest::decode(request).ok().map(|request| CallKind::of_txn(&request)),

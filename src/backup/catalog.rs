@@ -1,5 +1,5 @@
-//! The content of a store: its backups, and the shipped log of each [timeline](crate::raft::timeline). A timeline is a
-//! cluster's history from its bootstrap or restore on.
+//! The content of a backup store: its backups, and the shipped log of each [timeline](crate::raft::timeline). A timeline is a cluster's
+//! history from its bootstrap or restore on.
 //!
 //! ```text
 //! quorate-20261123T044012.345Z-r900.base                  has the state at entry 310
@@ -193,9 +193,9 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // Include the heartbeat's time, so that the end of an idle cluster keeps advancing: of two ends with the same state, the one
-            // with the later time is later. A restore supersedes a timeline only up to the end that it saw. So a trial restore cannot
-            // supersede a cluster that is idle but still runs.
+            // A restore supersedes a timeline only up to the end that it saw, and ends with the same state are ordered by time. Include the
+            // heartbeat's time, so that the end of an idle cluster keeps advancing, and a trial restore cannot supersede that cluster while
+            // it runs.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end
@@ -214,8 +214,9 @@ impl Catalog {
         self.backups.iter().cloned().chain(ends).collect()
     }
 
-    /// The last time at which a chain is known to have had all of its cluster's writes: the later of the heartbeat's time and the creation
-    /// of the base. A time in the future is ignored if the heartbeat shows that it came from a wrong clock.
+    /// The last time at which a chain is known to have had all of its cluster's writes: the later of
+    /// [`heartbeat_time`](Self::heartbeat_time) and the creation of the base. A time in the future is ignored if the heartbeat shows that
+    /// it came from a wrong clock.
     pub fn saved_at(&self, chain: &Chain) -> SystemTime {
         heartbeat::latest_credible(self.heartbeat_time(chain), [chain.base.created], environment::now())
     }

@@ -1,4 +1,5 @@
-//! The heartbeat of a cluster with continuous backups: a small object that its leader rewrites as long as it has a quorum.
+//! The heartbeat of a cluster with continuous backups: a small object in the backup store, which the leader rewrites as long as it has a
+//! quorum.
 //!
 //! A heartbeat that changes shows that the cluster still runs, even if it is idle. A heartbeat that is ahead of the stored log shows that
 //! the last segments were lost. It holds no user data, and is not encrypted.
@@ -7,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::util::unix_time;
 
-/// The longest time between two heartbeats. An idle cluster makes few other requests to its store.
+/// The longest time between two heartbeats. An idle cluster makes few other requests to its backup store.
 pub(super) const PERIOD_MAX: Duration = Duration::from_secs(20);
 
 /// The time between two heartbeats, in shipping intervals, unless that exceeds [`PERIOD_MAX`].
@@ -22,7 +23,7 @@ pub(super) fn period(interval: Duration) -> Duration {
 }
 
 /// How long a log must stay unchanged until its cluster counts as stopped: two heartbeat periods, because an election may skip one
-/// heartbeat, plus a margin for the upload.
+/// heartbeat, plus a margin for the upload. Without a `last` heartbeat, the longest period is assumed.
 pub(super) fn quiet_time(last: Option<Heartbeat>) -> Duration {
     last.map_or(PERIOD_MAX, |beat| beat.period) * 9 / 4
 }
@@ -36,7 +37,7 @@ pub(super) struct Heartbeat {
     /// The index of the last shipped entry, and a lower bound of the revision at that entry.
     pub index: u64,
     pub revision: i64,
-    /// How long before `at_ms` the store last had all writes; 0 in a heartbeat that release 0.1.4 wrote.
+    /// How long before `at_ms` the backup store last had all writes; 0 in a heartbeat that release 0.1.4 wrote.
     pub unsaved_ms: u64,
 }
 
@@ -49,7 +50,7 @@ impl Heartbeat {
         format!("{fields}\n")
     }
 
-    /// A time at which the store had all of the cluster's writes.
+    /// A time at which the backup store had all of the cluster's writes.
     pub fn saved_at(&self) -> Option<SystemTime> {
         unix_time::from_millis(self.at_ms.saturating_sub(self.unsaved_ms))
     }
@@ -66,7 +67,8 @@ impl Heartbeat {
     }
 }
 
-/// The latest of the `heartbeat` time and the times at which objects were `saved`, ignoring those that come from a wrong clock.
+/// The latest of the `heartbeat` time and the times at which objects were `saved`, ignoring those that come from a wrong clock. Returns
+/// `now` if there are no times.
 ///
 /// If the writer's clock was ahead and has been corrected, saved objects keep their future times, but the heartbeat is rewritten. So a
 /// future time is ignored if there is a heartbeat that is not in the future.

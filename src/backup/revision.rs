@@ -26,8 +26,8 @@ const RESTORED_AT: &str = "restored-at";
 
 /// Returns the restored cluster's first revision, which is normally `backup + bump`. A bump of 0 keeps the backup's revision.
 ///
-/// The result must exceed the highest `known` revision by a margin: half of the bump, and at most half of [`BUMP_REVISION`]. If it does
-/// not, a member that `is_restored_alone` uses `known + bump` instead.
+/// The result must exceed the highest `known` revision by a margin: half of the bump or half of the default bump, [`BUMP_REVISION`],
+/// whichever is less. If `backup + bump` does not, a member that `is_restored_alone` uses `known + bump` instead.
 ///
 /// # Errors
 /// `Config` if the revision is too large, or if the margin is too small and the member is one of several. Each member may know different
@@ -60,13 +60,15 @@ pub(super) fn record(member: &Path, revision: i64) -> Result<()> {
 }
 
 /// The highest revision of the member in a data directory, and of the earlier members whose files were moved to subdirectories of it; 0 if
-/// there are none. The result may miss the last seconds of writes. The members must not be running, and are not changed.
+/// there are none. Unreadable files are skipped, and the result may miss the last seconds of writes. The members must not be running, and
+/// are not changed.
 ///
 /// # Errors
 /// A [shortage](Error::is_shortage) of file descriptors or threads.
 pub(super) fn known_in(data_dir: &Path) -> Result<i64> {
     let mut dirs = vec![data_dir.to_owned()];
-    // If `member` is on a disk of its own, earlier members are set aside inside it.
+    // Earlier members are set aside in the data directory, or inside `member` if that is on a disk of its own. A directory has the prefix
+    // `changing-` until the replacement of its member is complete.
     for parent in [data_dir, &data_dir.join("member")] {
         for prefix in ["old-", "removed-", "changing-"] {
             dirs.extend(if_usable(files::list_with_prefix(parent, prefix))?.into_iter().flatten().map(|(_, path)| path));

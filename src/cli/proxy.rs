@@ -53,7 +53,7 @@ fn metrics_urls(value: &str) -> Parsed<Vec<Url>> {
     Some(value).filter(|value| !value.is_empty()).map(|value| url(value, false)).into_iter().collect()
 }
 
-/// Parses an endpoint or an address to listen on, whose host may be missing.
+/// Parses an endpoint or an address to listen on. A missing host, as in `:2379`, means `0.0.0.0`.
 fn url(text: &str, is_tls: bool) -> Parsed<Url> {
     let host = if text.starts_with(':') { "0.0.0.0" } else { "" };
     parse_endpoint(&format!("{host}{text}"), is_tls)
@@ -118,7 +118,7 @@ pub(super) fn command() -> Command {
         .about("Serve the etcd API in front of a cluster, optionally from a local copy of some keys.")
         .long_about(DESCRIPTION)
         .arg_required_else_help(true)
-        // Not a subcommand, because etcd also accepts flags before it.
+        // `start` is an operand instead of a subcommand, because etcd also accepts flags before `start`.
         .arg(operand("COMMAND", "The only command is `grpc-proxy start`.").value_parser(["start"]))
         .args(flag::args(FLAGS))
         .args(flag::args(UNUSED_FLAGS))

@@ -7,7 +7,7 @@
 //!
 //! The *follower* is the task that updates the mirror. Reads go to the mirror's *source*, which is normally a *copy*: a `Replica` of the
 //! keys in memory. While the client uses a member in this process, the source is that member's store instead. The keys are then copied only
-//! when the member stops, which is called the [handover].
+//! when the member stops, which is called the [handover]. Unless it is called a member's or a copy's, *the store* is the cluster.
 //!
 //! The mirror is *confirmed* as of some time once it is known to contain every write that was acknowledged before that time. Its *public*
 //! revision is the newest one that a proxy may [show to any caller](access), even one that has not logged in.
@@ -105,7 +105,8 @@ struct Shared {
     bytes_max: usize,
     created: Instant,
     source: RwLock<MirrorSource>,
-    /// Counts the open [`MirrorView`]s: each holds a clone of the `Arc`. A member that stops [waits](handover) for them.
+    /// Counts the open [`MirrorView`]s: [`Mirror::read`] holds a clone of the `Arc` while its view is open. A member that stops
+    /// [waits](handover) for them.
     views: Mutex<Arc<()>>,
     /// The highest revision that was read from a member. The next source has to reach this revision before reads switch to it. It is kept
     /// here because the member's store may be gone by then.
@@ -196,7 +197,8 @@ impl Client {
         let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, checks_access)?;
         self.linearizable(async {
             mirror.start();
-            // Wait for the first confirmation too, unless it has failed: a member without a quorum is readable, but cannot be confirmed.
+            // Wait until the mirror is readable, and its first confirmation has succeeded or failed. A failure is acceptable, because a
+            // member without a quorum is readable, but cannot be confirmed.
             let has_tried = || mirror.shared.confirmed().is_some() || mirror.shared.error().is_some();
             mirror.until(|| mirror.revision().is_ok() && has_tried(), FailOn::AnyError).await
         })
@@ -540,7 +542,7 @@ fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {
     Ok(RangeResponse { header: None, kvs, more: result.more, count: result.count })
 }
 
-/// Whether the error is permanent: the store would return it again for the same request.
+/// Whether the store would return the error again for the same request. `Stopped` is not transient either, but does not count.
 fn is_lasting(err: &Error) -> bool {
     !err.is_transient() && !matches!(err, Error::Stopped)
 }

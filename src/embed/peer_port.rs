@@ -3,7 +3,8 @@
 //! `serve` first authenticates the sender. It then handles the parts of the request, such as a poll or an operator's command, and responds
 //! with their results and this node's own state. The terms are:
 //!
-//! - *Poll*: the `Present` request that begins an exchange. The sender names itself and its cluster.
+//! - *Poll*: a `Present` request whose `from` names the sender and its cluster. It begins an exchange. Without `from`, a `Present` request
+//!   is anonymous.
 //! - *Seal*: an HMAC that proves knowledge of the token. If the nodes share a token, every message has a seal.
 //! - *Record*: the CAs, removed nodes and other cluster facts that each node stores outside the Raft log.
 //! - *Extension*: a message's optional fields, including the sender's *report* on its own state.
@@ -145,11 +146,11 @@ async fn serve_poll(
     // The *view* is the sender's knowledge of its cluster, such as the list of servers.
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
     // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
-    // for each start, tells a twin from this node's own poll.
+    // for each start, tells a twin from this node's own poll. A sender with this id but without a report counts as a twin.
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
-    // A server that starts at a new address, or finds a twin at its own URL, may itself be the copy. It reports `is_checking` until it has
-    // ruled that out, and only meanwhile can it lose its id to a twin, which `meet_twin` decides. The twin's request may be old, so call
-    // the twin first: only a response proves that it is running now.
+    // A server that starts at a new address, or finds a twin at its own URL, may itself be the copy. Until it has ruled that out, it
+    // reports `is_checking`, and `meet_twin` may make it give up its id. The twin's request may be old, so call the twin first: only a
+    // response proves that it is running now.
     if is_twin
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)

@@ -70,8 +70,8 @@ impl Users {
     /// authentication is disabled.
     ///
     /// # Errors
-    /// `InvalidToken`; `NotApplied` if this member has yet to apply the token's login; `NotVerified` if the token's signature has to be
-    /// checked, which takes milliseconds, and `can_wait` is false.
+    /// `InvalidToken`; `NotApplied` if this member has yet to apply the token's login; `NotVerified` if `can_wait` is false and the token's
+    /// signature has yet to be checked, which takes milliseconds.
     pub fn identify(&self, token: Option<&[u8]>, certificate: Option<&str>, can_wait: bool) -> Result<Caller, Unidentified> {
         let (is_enabled, revision) = {
             let auth = read(&self.ctx.machine.auth);
@@ -97,6 +97,7 @@ impl Users {
                     if can_wait { jwt.verify(token, now) } else { jwt.remembered(token, now).map_err(|_| Unidentified::NotVerified)? };
                 claims.map(|claims| Caller::user(claims.user, claims.revision)).ok_or(Unidentified::InvalidToken)
             }
+            // Tokens are disabled, so users authenticate only by certificate.
             TokenProvider::Nothing => Err(Unidentified::InvalidToken),
             // A simple token ends with the log index of its login, so an unknown token can be told from one that is not applied yet.
             TokenProvider::Simple { ttl } => {
@@ -197,6 +198,7 @@ impl Users {
             let letters = tokens::random_letters(environment::random);
             let hash = tokens::hash(&letters);
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
+            // The user has no token yet, so the member proposes the login on its own behalf.
             match self.propose(Caller::host(), Command::Login(login)).await {
                 // Every member that has applied this entry knows the token. If the token is already gone here, the user has been changed
                 // since, so start over.
@@ -262,7 +264,8 @@ impl Users {
                 request.hashed_password = if password.is_empty() {
                     // Without a password, the request carries its hash in base64.
                     let hash = BASE64_STANDARD.decode(&request.hashed_password).ok().and_then(|hash| String::from_utf8(hash).ok());
-                    // A malformed hash is an error, unless the user is one that has no password.
+                    // A malformed hash is ignored for a user that has no password. For any other existing user it fails with
+                    // `NoPasswordUser`.
                     match (hash, read(&self.ctx.machine.auth).user(&request.name)) {
                         (Some(hash), _) => hash,
                         (None, None) => return Err(ApplyError::UserNotFound.into()),

@@ -4,8 +4,8 @@
 //! snapshot](super::transfer). A member that joins later is therefore sent a snapshot too, never a log that lacks the backup's data.
 //!
 //! ```text
-//! backup: keys, leases, users, the compaction, members 1 2 3, their alarms
-//! entry 1 of the new log: keys, leases, users, the compaction, members 7 8 9
+//! the backup:                   keys, leases, users, compaction revision, members 1 2 3, their alarms
+//! the new state, as of entry 1: keys, leases, users, compaction revision, members 7 8 9
 //! ```
 //!
 //! # Invariants
@@ -63,6 +63,7 @@ pub(crate) fn renewed(name: &[u8], value: Bytes) -> std::result::Result<Bytes, S
         return Ok(value);
     }
     let lease = Lease::decode(&value)?;
+    // A `remaining_ttl` of 0 means that the full TTL applies.
     Ok(Bytes::copy_from_slice(&Lease { remaining_ttl: 0, ..lease }.encode()))
 }
 

@@ -2,7 +2,8 @@
 //!
 //! In a *survey*, the operator's command asks each node or member for its *sources*, the copies of data from which it could rebuild a
 //! cluster. A source is its server, a backup, or data that was *set aside*: the files that a former server left behind when it joined
-//! another cluster.
+//! another cluster. Here a *copy* is always such a copy of data, held in a [`Candidate`]. A cluster *serves* if it has a quorum and has not
+//! diverged from another.
 //!
 //! A *side* is a source that has writes which the others lack, called its *head*, together with the copies that the head *covers*, or makes
 //! redundant. If there is only one side, the plan chooses it. Otherwise the operator must name a side. [`choice`] then works out the action
@@ -133,8 +134,8 @@ impl Candidate {
     fn covers(&self, other: &Candidate) -> bool {
         let own = &self.log_summary;
         let theirs = &other.log_summary;
-        // The loss if this copy replaces `other`. An operator has accepted a `Chosen` loss by choosing a side, and a `Suffix` loss, the
-        // last writes before a disaster, without seeing those writes.
+        // The loss if this copy replaces `other`. Two kinds have an operator's consent: `Chosen`, the writes of a side that the operator
+        // has decided against, and `Suffix`, the last writes before a disaster, which the operator has given up without seeing them.
         let loss = rule::loss(own, theirs);
 
         // A rival whose data is unreachable cannot stand in for data that a participant has.
@@ -215,9 +216,9 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
             is_serving: false,
         };
         for source in &participant.sources {
-            // Release 0.1.4, or a member without `auto`, sends no log summary. Assume then that the last entry is a write, and that the
-            // cluster has none of the writes of its former clusters. Release 0.1.5 has a separate field for the clusters that a cluster
-            // does not claim, which `without_separate` converts into unclaimed forks.
+            // Release 0.1.4 sends no log summary, nor does a standalone member that runs without `auto` (see `standalone`). Assume then
+            // that the last entry is a write, and that the cluster has none of the writes of its former clusters. Release 0.1.5 has a
+            // separate field for the clusters that a cluster does not claim, which `without_separate` converts into unclaimed forks.
             let assumed = || LogSummary::assumed(*cluster_id, source.end, former_clusters);
             let log_summary = source.log_summary.clone().map_or_else(assumed, LogSummary::without_separate);
             let has_quorum = participant.is_in_majority && source.kind() == Kind::Server;
@@ -263,8 +264,8 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     distinct
 }
 
-/// Drops the candidates that are unrelated to the participants' clusters: backups of copies, backups of other clusters that share the
-/// store, and leftovers from a directory's earlier uses.
+/// Drops the candidates that are unrelated to the participants' clusters: backups of restored clusters that replace no other, backups of
+/// other clusters that share the store, and leftovers from a directory's earlier uses.
 fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant]) {
     // The clusters that the participants name: their own, and those that their own clusters claim.
     let mut named: Vec<u64> =

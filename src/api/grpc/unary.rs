@@ -111,7 +111,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
     // arguments are used where they were captured, because a value that is moved again takes space in the future twice.
     Box::pin(async move {
         let outcome = call.handle(&in_flight, &handler).await;
-        // Only a slow call is reported, or any call while calls are being sampled.
+        // Report the call if it was slow, or if `quorate top` is taking a sample.
         if stats.wants(&in_flight) {
             stats.report_unary(&call, &in_flight, outcome.as_ref().map(|response| response.stats()));
         }
@@ -160,7 +160,8 @@ async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len
     Ok(encoded.map_err(|err| Status::internal(format!("grpc: failed to encode the response: {err}")))??)
 }
 
-/// Sends the response immediately if the peer's window allows, which is the common case. Otherwise returns a future that sends it.
+/// Sends the response immediately if it is small and the peer's window allows, which is the common case. Otherwise returns a future that
+/// sends it. `None` means that nothing is left to do: the response was sent, or the stream has failed.
 fn respond(mut call: ServerCall, encoded: Encoded, in_flight: InFlight) -> Option<CallFuture> {
     let mut send = call.respond.send_response(head(), false).ok()?;
     match encoded {

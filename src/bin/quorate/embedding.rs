@@ -1,7 +1,7 @@
 //! `quorate embed`: runs a node of the embedded mode in a process of its own, under [`Node::supervise`].
 //!
-//! The node is configured by environment variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT` and
-//! `KV_LOG_FILTER`). It logs its role and the availability of the store.
+//! The node is configured by environment variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT`, and
+//! `KV_LOG_FILTER` or else `LOG_FILTER`). It logs its role and the availability of the store.
 //!
 //! The process exits on a signal, or when the node [stops on its own](Node::stopped). The exit codes are the same as the server's.
 
@@ -77,7 +77,7 @@ async fn log_role(node: &Node) -> Infallible {
     }
 }
 
-/// Runs until a signal arrives.
+/// Starts the node, runs it until a signal arrives or it stops on its own, and shuts it down.
 ///
 /// # Errors
 /// Fails if the node cannot start, stops on its own, or cannot shut down cleanly.

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use super::MODEST_BYTES;
 
-/// A waiter's virtual time, and its arrival number, which breaks ties.
+/// A waiter's place on the virtual clock, followed by its arrival number, which breaks ties.
 pub(super) type Place = (u64, u64);
 
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl<T> FairQueue<T> {
         self.waiters.len()
     }
 
-    /// Whether any waiter is [modest](MODEST_BYTES).
+    /// Whether any waiter is *modest*: it asks for at most [`MODEST_BYTES`].
     pub fn has_modest(&self) -> bool {
         self.modest > 0
     }

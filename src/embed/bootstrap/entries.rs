@@ -1,9 +1,12 @@
 //! Derives the *entries* of a bootstrap, the addresses of its Paxos acceptors, from `JOIN`, its [DNS records](super::records), and the DNS
 //! records that other nodes see. Pure logic.
 //!
-//! The configured list applies as it is, unless it has a pool (a name for several machines) or fewer entries than the cluster is to have
+//! The list in `JOIN` applies as it is, unless it has a pool (a name for several machines) or is shorter than the planned number of
 //! servers. The list is then *open*: its entries are the records that this node sees, plus those that the nodes at these addresses report.
 //! See [`OpenList`].
+//!
+//! A machine may have several records, while its node listens at only one of them. So each node also reports which records are its
+//! machine's *own*. Such a record is an *alias* as long as it has never answered, and the bootstrap needs no answer from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,7 +25,7 @@ pub(crate) struct JoinEntries {
     answered: BTreeMap<String, SeenRecords>,
     /// The most recently computed entries of an open list.
     entries: Vec<String>,
-    /// Those of `entries` that need not answer, because they are further addresses of a machine that is already listed.
+    /// Those of `entries` that are aliases, and so need not answer.
     aliases: BTreeSet<String>,
     /// Whether [`current`](Self::current) may differ from its last result.
     pub has_changed: bool,
@@ -55,8 +58,8 @@ impl JoinEntries {
                 self.is_open |= !seen.addresses.is_empty();
 
                 // The first answer of most nodes only confirms the current entries, which then need not be computed again. An answer is
-                // news if it replaces an earlier one, lists other records, or names further addresses of its machine. An answer from an
-                // alias matters too, because an entry that has answered is no longer optional.
+                // news if it replaces an earlier one, if its records differ from the current entries, or if it names further addresses of
+                // its machine. An answer from an alias matters too, because the entry then stops being an alias.
                 let is_news =
                     self.answered.contains_key(entry) || seen.addresses != self.entries || seen.own.iter().any(|own| own != entry);
                 self.has_changed |= is_news || self.aliases.contains(entry);
@@ -100,8 +103,7 @@ impl JoinEntries {
         let entries: Vec<String> = all.into_iter().take(JOIN_MAX).cloned().collect();
         self.answered.retain(|entry, _| entries.contains(entry));
 
-        // A machine may have several records, while its node listens at only one of them. A record that has never answered is
-        // optional if a node reports it as an address of its own machine.
+        // An alias has never answered, and some node, possibly this one, reports it as an address of its own machine.
         let is_alias = |entry: &String| {
             !self.answered.contains_key(entry) && self.answered.values().chain([seen]).any(|seen| seen.own.contains(entry))
         };

@@ -2,16 +2,16 @@
 //! [`exchange`](crate::embed::exchange) applies.
 //!
 //! Each run of a node has a random session. Two runs of one node at the same time are *twins*, and the twin that keeps the id is the
-//! *holder*. A node that appears with another session has restarted, moved or been copied. Only a response from its last known URL tells
-//! these cases apart. The URL may be the same, because a copy advertises the DNS name of its original. In the example, n2' is a new run of
-//! the node n2, and .2 and .9 are addresses:
+//! *holder*. A node that appears with another session has restarted, moved or been copied. Its URL does not tell these cases apart, because
+//! a copy may advertise the same DNS name as its original. Only a call to its last known URL does. In the example, n2' is a new run of the
+//! node n2, and .2 and .9 are addresses:
 //!
 //! 1. n2' tells n1: "I am n2, at .9".
 //! 2. n1 calls .2, where it last knew n2.
 //! 3. If another run of n2 answers, n1 ignores n2', and tells it who the holder is. If nothing or another node answers, n2 has moved.
 //!
-//! n2' checks too, if its address has changed, or if another run of n2 answers at the URL that n2' advertises. It then asks the servers and
-//! the nodes in `JOIN` first, and starts its server only if it is not a copy.
+//! n2' also checks whether it is a copy itself, if its address has changed or another run of n2 answers at the URL that n2' advertises. It
+//! asks the servers and the nodes in `JOIN`, and starts its server only once it has found that it is not a copy.
 //!
 //! A copy notes on disk that it is one, moves its data out of use, and joins as a new node. Here *copy* always means a copied directory.
 //! Members guard their links in the same way; see [`crate::net::peer`].
@@ -91,13 +91,14 @@ pub(in crate::embed) struct Accused<'a> {
 }
 
 impl Accused<'_> {
-    /// Whether the node believes the accusation. The accuser is `server`, which must have a leader.
+    /// Whether the node believes the accusation. The accuser is `server`, which must have a leader, and `their_view` is the accuser's view
+    /// of the cluster.
     ///
     /// - A client always believes it, because a client has nothing to lose.
     /// - A server that has a leader never does.
-    /// - A server without a leader believes an accuser at a known address. An accuser at an unknown address may belong to a clone of the
-    ///   whole cluster. It is believed only if `their_view` shows that the accused was replaced, which makes the accused's data obsolete
-    ///   anyway.
+    /// - A server without a leader believes an accuser that its own `view` lists as a server at the same URL. Any other accuser may belong
+    ///   to a clone of the whole cluster, and is believed only if `their_view` shows that the accused was replaced, which makes the
+    ///   accused's data obsolete anyway.
     pub fn believes(&self, server: &NodeInfo, their_view: &ClusterView) -> bool {
         let is_known = self.view.servers.iter().any(|known| known.node == server.node && known.peer_url == server.peer_url);
         // The view with the higher `as_of` is newer. So the accused was replaced if a newer view no longer lists it as a server.
@@ -117,8 +118,8 @@ pub(in crate::embed) struct IdentityCheck {
 }
 
 impl IdentityCheck {
-    /// Whether this server has yet to find out whether it is a copy. The check is needed if this server has moved, or if a twin (another
-    /// process with the same node id) answers at this server's URL.
+    /// Whether this server has yet to find out whether it is a copy. The check is needed if this server has moved, or if a twin answers at
+    /// this server's URL.
     pub fn is_checking(&self, view: &ClusterView, me: &NodeInfo) -> bool {
         !self.is_checked.load(Ordering::Relaxed) && (has_moved(view, me) || self.is_url_taken.load(Ordering::Relaxed))
     }

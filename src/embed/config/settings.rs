@@ -45,7 +45,7 @@ struct Setting {
     alias: Option<&'static str>,
     /// Parses a value, and stores it in the configuration.
     read: fn(&mut EmbedConfig, &str) -> Read<()>,
-    /// The effect of this setting's former reading.
+    /// The rule for when a value's former reading applies.
     former: Former,
 }
 
@@ -260,7 +260,7 @@ impl EmbedConfig {
         // comes before the empty ones are dropped.
         self.unknown.extend(vars.iter().filter_map(|(name, value)| unknown::protection_warning(name, is_set(name, value))));
         vars.retain(|(name, value)| is_set(name, value));
-        // Aliases first, so that a setting's own name wins.
+        // Sort aliases first. A later variable overrides an earlier one, so a setting's own name wins.
         vars.sort_by_key(|(name, _)| find(name).is_some_and(|setting| setting.name == name));
 
         let mut config = self;
@@ -339,8 +339,8 @@ impl EmbedConfig {
         check_tokens(given.into_iter())
     }
 
-    /// Applies one setting. `spelled` is its name and `typed` its value, as the operator wrote them. `former` is the value as earlier
-    /// releases read it.
+    /// Applies one setting. `spelled` is its name and `typed` its value, as the operator wrote them. The argument `former` is the value as
+    /// earlier releases read it, and `setting.former` is the rule for when that reading applies.
     fn set(&mut self, setting: &Setting, spelled: &str, typed: &str, former: &str) -> Result<()> {
         // `meant` is this release's reading. `Former::warning` decides between the two readings: it returns a warning exactly if the former
         // one has to be used. A `Verbatim` setting keeps its quotes and whitespace.
@@ -368,8 +368,8 @@ impl EmbedConfig {
     }
 }
 
-/// Whether a value counts as set. A value of only whitespace or quotes, such as the `\r` of a CRLF line ending, does not. The exceptions
-/// are a secret, which must not be dropped silently, and the name of a file that exists.
+/// Whether a value counts as set. An empty value never does. A value of only whitespace or quotes, such as the `\r` of a CRLF line ending,
+/// counts only if it is a secret, which must not be dropped silently, or the name of a file that exists.
 fn is_set(name: &str, value: &str) -> bool {
     !value.is_empty() && (!unquoted(value).is_empty() || SECRETS.contains(&name) || Path::new(value).exists())
 }

@@ -1,6 +1,5 @@
 //! The transport for calls to a peer port. It is normally a gRPC channel. With the feature `simulation`, it can be a simulated connection,
-//! which receives each call as the bytes and headers that would have gone over the network. The hooks for simulated name lookups and peer
-//! streams are here too.
+//! which is handed the path, headers and encoded message of each call. The hooks for simulated name lookups and peer streams are here too.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -77,6 +76,7 @@ mod simulated {
 
     /// The network of a simulation. In each method, `process` is the number of the simulated process that calls it.
     pub(crate) trait SimulatedNetwork {
+        /// Connects to the peer port at a URL, for gRPC calls.
         fn channel(&self, process: u64, url: &str) -> BoxFuture<'static, Result<PeerTransport, Status>>;
         fn lookup(&self, process: u64, name: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>;
         /// Opens a connection to a peer, and upgrades it to a peer stream; `None` if the upgrade fails.

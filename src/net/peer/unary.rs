@@ -5,8 +5,8 @@
 //! those ids as headers.
 //!
 //! Unlike a stream, a unary channel carries calls only from the side that dialed it. A member that cannot dial the leader therefore serves
-//! no writes or linearizable reads. With the default election timeout, the leader notices that after 4 s, and 2 s later hands over to a
-//! member that more voters can dial, if there is one.
+//! no writes or linearizable reads. With the default election timeout, the leader notices that after 4 s, and 2 s later hands over to
+//! another member, if there is one that is reachable from more voters.
 
 use std::time::Duration;
 
@@ -75,7 +75,8 @@ pub(crate) fn missing_header(name: &str) -> Status {
     Status::failed_precondition(format!("this is a peer port, which needs an id in the header {name}"))
 }
 
-/// Makes a call over a channel that is connected.
+/// Makes a call over a connected channel. `hello` is `None` if the caller is not a member yet. The timeout is `limit`, plus the time to
+/// send the request over a slow link.
 pub(super) async fn call<R: Request>(
     channel: &mut PeerChannel,
     hello: Option<&Hello>,

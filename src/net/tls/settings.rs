@@ -34,7 +34,7 @@ pub(super) const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// The configuration of a listener.
 pub(super) struct ServerSide {
     pub config: Arc<ServerConfig>,
-    /// Set if clients need a certificate from a CA in a file.
+    /// Set if clients need a certificate from a CA in the CA file or, without that file, in the system's trust store.
     pub verifier: Option<Arc<ClientVerifier>>,
     pub expiries: Vec<Expiry>,
 }
@@ -248,8 +248,8 @@ impl Settings {
     }
 
     fn unusable(&self, err: &dyn std::fmt::Display) -> Error {
-        // Name the other side of the connection. The peer plane has a prefix. Without a prefix, settings with `names` belong to a client,
-        // which connects to servers, and those without belong to a member's client plane.
+        // Name the other side of the connection. Only the peer plane has a prefix. Other settings belong to a client if they have `names`,
+        // and otherwise to a member's client plane.
         let plane = match self.names {
             _ if !self.prefix.is_empty() => "peers",
             Some(_) => "servers",

@@ -2,7 +2,14 @@
 //!
 //! [`start`] estimates the cost of a Txn under the store's shared lock. The *inline limits* are the work that a Range may do on the calling
 //! thread. If the cost is within these limits, `start` evaluates the Txn without releasing the lock. It uses the same code that applies
-//! Txns from the log. If the cost is higher, `start` pins the revision against compaction, and returns a [`LongTxn`].
+//! Txns from the log. If the cost is higher, `start` pins the revision against compaction, and returns a [`LongTxn`]. It does the same for
+//! any Txn while a long write is running.
+//!
+//! Three limits apply to a long Txn:
+//! - The [`Allowance`] paces it. The first attempt has a small allowance. If that is not enough, the Txn waits for a *turn* among the long
+//!   reads, and starts over.
+//! - The [`Ticket`] reserves its memory. If that is denied, the Txn waits for the memory, and starts over.
+//! - The [`Budget`] bounds its total work, as in apply. A Txn that exceeds it is refused.
 //!
 //! # Invariants
 //! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without the lock. Moving the Txn to another
@@ -72,7 +79,7 @@ fn all_ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     ranges(&request.success).chain(ranges(&request.failure))
 }
 
-/// A read-only Txn that exceeds the inline limits.
+/// A read-only Txn that exceeds the inline limits, or that started during a long write.
 pub(crate) struct LongTxn {
     request: TxnRequest,
     /// The store's revision and compaction mark when the Txn started.
@@ -90,14 +97,16 @@ impl LongTxn {
         LongTxn { request: request.clone(), revision: state.revision, compacted: state.compacted, pin }
     }
 
-    /// Evaluates the Txn. This may take seconds. `ticket` reserves the memory for the response as it grows. If that memory is denied, the
-    /// ticket [is short](Ticket::is_short) afterwards: the caller must discard the result, wait for the memory, and call this again.
+    /// Evaluates the Txn, which may take seconds. The Txn's own errors, such as a compacted revision, are returned inside [`Evaluated`].
+    ///
+    /// `ticket` reserves the memory for the response as it grows. If that memory is denied, the ticket [is short](Ticket::is_short)
+    /// afterwards: the caller must discard the result, wait for the memory, and call this again.
     ///
     /// # Errors
-    /// Fails if `allowance` is used up, so that the Txn must give way to other reads. Another call starts over.
+    /// Fails if `allowance` is canceled or used up. If it is used up, the caller must wait for a turn and call this again, which starts
+    /// over.
     pub fn run(&self, allowance: &Allowance, ticket: &mut Ticket) -> Result<Evaluated> {
-        // The first call has a small allowance. Any later call has waited for a *turn* among the long reads. The Txn cannot resume after an
-        // interruption, so in a turn, lift the limit and let it run to the end.
+        // The Txn cannot resume after an interruption. So if this call has a turn, lift the limit and let the Txn run to the end.
         allowance.lift_in_turn();
         let mut tally = Tally::default();
         let response = self.evaluate(&mut tally, allowance, ticket);
@@ -111,7 +120,8 @@ impl LongTxn {
     fn evaluate(&self, tally: &mut Tally, allowance: &Allowance, ticket: &mut Ticket) -> Result<TxnResponse> {
         let store = self.pin.store();
         // A *walk* is a Range over several keys at a named revision. `budget`, below, does not cover all index entries that walks visit, so
-        // `check_walks` limits those. That check is slow and cannot be interrupted, so it needs a turn.
+        // `check_walks` limits those. That check is slow and cannot be interrupted, so it needs a turn: without one, `require_turn` fails,
+        // and `run` is called again in a turn.
         if !txn::has_short_walks(&self.request, store) {
             allowance.require_turn()?;
             txn::check_walks(&self.request, store)?;
@@ -166,8 +176,8 @@ impl LongTxn {
             let keys;
             (keys, from) = self.step(&range, &key);
 
-            // `allowance` only paces the read: it is charged for each full step of the index, and for each value that is read. `budget`
-            // decides whether the Txn is refused: as in apply, each key costs 1, unless the compare is on a single key (it has no `span`).
+            // `allowance` is charged for each full step of the index, and for each value that is read. `budget` is charged as in apply:
+            // each key costs 1, unless the compare is on a single key (it has no `span`).
             allowance.charge(WALK_WORK * usize::from(from.is_some()))?;
             for found in keys {
                 is_empty = false;

@@ -1,12 +1,12 @@
 //! The write path of the on-disk backend. Large values are stored in append-only *value files*, and sled holds a pointer to each.
 //!
 //! [`Sled::commit`] writes a batch in these steps:
-//! 1. It allocates sled's disk space, and appends the large values to the value files. If the disk is full, it retries while releasing the
-//!    *reserve*, a file of preallocated space.
+//! 1. It allocates sled's disk space (the method `reserve`), and appends the large values to the value files. If the disk is full, it
+//!    retries while releasing the *reserve* (the field `shared.reserve`), a file of preallocated space.
 //! 2. It passes the batch, with pointers in place of the large values, to the live *generation*: the sled database in use. `live()` returns
 //!    that generation, or an error if it has failed or is being reopened.
 //! 3. It updates the *ledger*, which tracks each value file's live values.
-//! 4. If a *rewrite* is copying the live generation into a new one, it passes the batch to that copy too.
+//! 4. If a *rewrite* is copying the live generation into a new one, it passes the batch to the new generation too.
 //!
 //! Deleted values leave *waste* in a value file. [`Sled::reclaim_step`] frees the waste by moving that file's live values to the newest
 //! file.
@@ -65,9 +65,8 @@ impl Sled {
         let bytes = entries.bytes();
         let changes = sled_batch(&entries.puts, &entries.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // `recycling_barrier` syncs sled. `prepare` has done so before the batch, and it is needed after the batch too. In sled even a read
-        // may write, when it merges a page, and that write may reuse space that this batch has freed. A power cut must not find the space
-        // reused and the batch missing.
+        // Sync sled again, as `prepare` did before the batch. A read in sled may merge a page, and write it into space that this batch has
+        // freed. Without the sync, a power cut could leave that space overwritten and the batch missing.
         self.read().live()?.recycling_barrier()?;
         {
             let mut ledger = self.values.ledger();
@@ -76,7 +75,7 @@ impl Sled {
             entries.deletes.iter().for_each(|key| ledger.set(key, None));
         }
         yield_if_throttled();
-        // If a rewrite is copying the database, its copy needs this batch too.
+        // If a rewrite is running, the new generation needs this batch too.
         self.apply_to_copy(&entries, bytes);
         Ok(())
     }
@@ -101,7 +100,7 @@ impl Sled {
         for ((key, value), pointer) in large.into_iter().zip(pointers) {
             *value = pointer.encode(key);
         }
-        // Earlier writes must be on disk before sled recycles the space that they replaced.
+        // Sync sled, because earlier writes must be on disk before sled recycles the space that they replaced.
         self.read().live()?.recycling_barrier()?;
         Ok(entries)
     }
@@ -111,9 +110,9 @@ impl Sled {
         if values.is_empty() {
             return Ok(Vec::new());
         }
-        // The file `CURRENT` names the directories of the store in use, and `shared.current` is that store's id. Before the first value
-        // file is created, upgrade `CURRENT` to the version that also names the value files. Only the store in use may upgrade the file. A
-        // replacement store, which is being built from a snapshot, writes that version when it is activated.
+        // The file `CURRENT` names the directories of the store in use, whose id is in `shared.current`. Before the first value file is
+        // created, upgrade `CURRENT` to the version that also names the value files. Skip that if this store is not in use yet: a
+        // replacement that is being built from a snapshot writes that version when it is activated.
         if self.values.is_empty() {
             let current = self.current(self.read().live()?.number);
             let owner = lock(&self.shared.current);
@@ -135,8 +134,8 @@ impl Sled {
 
     /// Takes one step of freeing value files. Returns whether there was anything to do.
     pub(super) fn reclaim_step(&self, max_bytes: usize) -> Result<bool> {
-        // `self.copy` is a copy of the database from before opening, unrelated to a rewrite. It may be restored until the state is
-        // verified, so the values that it points to must stay in place.
+        // `self.copy` holds sled's files as they were before opening. Until the state is verified, the store may fall back to these files,
+        // so the values that they point to must stay in place.
         if lock(&self.copy).is_some() {
             return Ok(false);
         }

@@ -24,8 +24,8 @@ impl DamagedStore {
         Self::open(copy)
     }
 
-    /// As [`open_copy`](Self::open_copy), but much cheaper: the value files and the file `reserve` are copied as empty files, so large
-    /// values read as empty.
+    /// As [`open_copy`](Self::open_copy), but much cheaper: the value files and `reserve`, a file of preallocated space, are copied as
+    /// empty files. Large values therefore read as empty.
     pub fn open_copy_of_small_values(dir: &Path, copy: &Path) -> Result<DamagedStore> {
         copy_dir_with(dir, copy, |from, to| {
             let parent = from.parent().and_then(Path::file_name).unwrap_or_default();
@@ -46,6 +46,7 @@ impl DamagedStore {
             write_current(copy, Current { generation: *generation, values: values.first().map(|(number, _)| *number) })?;
         }
 
+        // The copy is temporary, so open it without fsync.
         Sled::open_files(copy, false).map(DamagedStore)
     }
 
@@ -72,6 +73,7 @@ impl DamagedStore {
         Some(self.value(key, &entry))
     }
 
+    /// The value of a sled entry. If the entry points into a value file, this is the readable part of that value, which may be empty.
     fn value(&self, key: &[u8], entry: &[u8]) -> Bytes {
         Pointer::decode(key, entry).map_or_else(|| Bytes::copy_from_slice(entry), |pointer| self.0.values.read_unverified(pointer))
     }

@@ -127,7 +127,7 @@ impl Directory {
         }
     }
 
-    /// Opens the directory itself, unless it is open.
+    /// Returns the handle of the directory itself. The first call opens it, and it then stays open.
     pub(super) fn hold(&self) -> io::Result<&File> {
         match self.handle.get() {
             Some(handle) => Ok(handle),
@@ -197,7 +197,8 @@ impl Disk for Directory {
         // The slow path, for a new or changed file: check that the file exists, and that the directory is still the same one.
         let path = self.path.join(name);
         let id = FileId::of(&path);
-        // Use `access`, not `stat`. After a `stat`, the kernel keeps finer timestamps for the file, which slows the next write.
+        // Like `FileId::of`, `access` reads no timestamps. After a `stat`, the kernel would keep finer timestamps for the file, which slows
+        // the next write.
         if rustix::fs::access(&path, rustix::fs::Access::EXISTS) == Err(Errno::NOENT) {
             return Err(files::vanished(&path));
         }

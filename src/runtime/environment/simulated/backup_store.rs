@@ -1,14 +1,15 @@
 //! Faults of the backup store in a simulation, where blocking work has to wait in simulated time.
 //!
-//! While a process's store is slow or hangs, its blocking work runs on a thread that takes turns with the simulation. The thread stops
-//! before each [request](reach_store), and a task lets it continue when the store would answer.
+//! While a process's store is slow or hangs, its blocking work runs on a *worker*, a thread that takes turns with the simulation. The
+//! worker stops before each [request](reach_store), and a task lets it continue when the store would answer.
 //!
 //! # Invariants
-//! - The thread and the simulation never run at the same time, so a seed still determines the run.
+//! - The worker and the simulation never run at the same time, so a seed still determines the run.
 //!
 //! # Caveats
-//! - Only work from [`spawn_blocking`](super::super::spawn_blocking) can wait. Any other request fails if the store hangs. The exception is
-//!   a request from a thread that the work has started itself: that thread is outside the simulation, so the request always succeeds.
+//! - Only work from [`spawn_blocking`](super::super::spawn_blocking) can wait. Any other request in the simulation is not delayed by a slow
+//!   store, and fails if the store hangs.
+//! - A thread that the work starts itself is outside the simulation, so its requests always succeed.
 
 use std::cell::RefCell;
 use std::io;
@@ -42,7 +43,8 @@ thread_local! {
 /// Applies this process's fault to a request to the backup store.
 pub(crate) fn reach_store() -> io::Result<()> {
     let Some(faults) = store_faults() else { return Ok(()) };
-    // On a worker's thread, announce the request, and block until `run` lets it proceed. That fails if `run` was dropped.
+    // On a worker's thread, announce the request, and block until `run` lets it proceed. That fails if `run` was dropped. On any other
+    // thread, proceed at once.
     let may_proceed =
         TURNS.with_borrow(|turns| turns.as_ref().is_none_or(|(request, answer)| request.send(()).is_ok() && answer.recv().is_ok()));
     let is_up = matches!(*faults.borrow(), StoreFault::None | StoreFault::Slow(_));

@@ -93,7 +93,7 @@ pub(crate) struct Session {
     missed_sync_at: Option<i64>,
     /// If more watches are behind than fit into one step, they are served in rotation. This is the id at which the next step begins.
     first_in_step: i64,
-    /// Whether the rotation is paused for one step, to give the last step's watches another chance to become synced.
+    /// Whether the last step's watches keep their turn in the rotation for one more step, as another chance to become synced.
     is_turn_extended: bool,
     /// The work that the next step may spend on finding its records through the index of keys, instead of scanning the history.
     credit: Credit,
@@ -387,7 +387,8 @@ impl Session {
         }
 
         // Mark the watch as synced now, not on the first poll. A compaction cancels watches that are behind, so before that poll it could
-        // cancel a watch that has missed nothing.
+        // cancel a watch that has missed nothing. `mark_synced` returns false, and the watch stays behind, if `start` has already been
+        // published.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
             // The watch is to start now, but another thread has published revision `start` in the meantime. Start after the newest commit
             // instead, and retry until no further commit intervenes.
@@ -435,7 +436,7 @@ impl Session {
         }
     }
 
-    /// Removes the watch from the hub, with its queued events.
+    /// Removes a watch from the session and the hub, with its queued events. Returns whether it existed.
     fn end(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else { return false };
         self.future_starts.remove(&(watcher.start, id));
@@ -465,8 +466,8 @@ impl Session {
         lock(&self.queue.state).remove(id);
     }
 
-    /// Requests one progress response for the whole stream. It is sent once every watch has received everything. As in etcd, no response is
-    /// sent if a watch is behind or starts at a future revision.
+    /// Requests one progress response for the whole stream. The request is ignored if there is no watch or, as in etcd, if a watch is
+    /// behind or starts at a future revision. Otherwise the response follows the events up to the current revision.
     pub fn progress(&mut self) {
         self.refresh();
         // A watch that is marked as behind may have nothing left to read.
@@ -480,8 +481,8 @@ impl Session {
         }
     }
 
-    /// Queues a periodic progress response for each synced watch that requested progress notifications and has had no events since the last
-    /// call.
+    /// Starts or continues a *round* of periodic progress responses. It queues one for each watch that requested progress notifications and
+    /// has had no events since the last round. Does nothing while any watch is behind or has events pending.
     pub fn notify_progress(&mut self) {
         let Some(revision) = self.hub.synced_revision(&self.queue) else { return };
         // A round of many watches continues in later polls, each time with the revision of that moment.
@@ -574,8 +575,8 @@ impl Session {
         let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
         let mut bytes = 0;
         for batch in batches {
-            // On a mirror, a client's local copy of the keys, measuring reads only memory. On a member, it reads a previous pair from the
-            // disk if its size is not cached.
+            // `measure` returns the batch's encoded size with previous pairs. On a member, that reads the disk if a pair's size is not
+            // cached. On a mirror (a client's local copy of the keys), it reads only memory.
             bytes += batch.memory_bytes() + if wants_pairs { batch.measure(&self.store, &Allowance::default())? } else { 0 };
         }
         if bytes <= SMALL_BYTES {
@@ -737,10 +738,10 @@ impl Session {
 
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // A step may have to wait for a thread. Once the store reaches `due_revision`, the step is *due*, and is preferred. A full step is
-        // expected to read `revisions` revisions, and becomes due after half as many new commits, so that the watches catch up faster than
-        // they fall behind. A step with less than a quarter of `revisions` to read is due at once, because its watches are nearly synced.
-        // That is the case, for example, for a watch that starts right after its client has listed the keys.
+        // A step may have to wait for a thread. Once the store reaches `due_revision`, the step is *due*, and is preferred to steps that
+        // are not. A full step is expected to read `revisions` revisions, and becomes due after half as many new commits, so that the
+        // watches catch up faster than they fall behind. A step with less than a quarter of `revisions` to read is due at once, because its
+        // watches are nearly synced. That is the case, for example, for a watch that starts right after its client has listed the keys.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);
