@@ -60,7 +60,7 @@ pub(crate) struct Proxy {
     mirror: Option<Mirror>,
     member_list: MemberList,
     metrics: Arc<Metrics>,
-    /// Whether all callers are in this process. Calls without a token then use the credentials of `client`.
+    /// Whether the proxy serves only the host program, in this process. Calls without a token then use the credentials of `client`.
     is_for_host: bool,
     /// Whether forwarded serializable reads are made linearizable, so that they never go back in time.
     orders_reads: bool,
@@ -80,7 +80,8 @@ pub(crate) struct Proxy {
 enum MemberList {
     /// The store's answer, unchanged.
     Members,
-    /// The members, and this further client URL.
+    /// The store's answer, with this URL of the proxy added. For etcd's Go client in a long-running program, it replaces the voters' client
+    /// URLs.
     MembersWith(String),
     /// The registered proxies, in place of the members.
     Proxies(Box<Proxies>),
@@ -109,7 +110,7 @@ impl Proxy {
         Proxy { node_pages: Some((paths, status)), metrics, ..self }
     }
 
-    /// Lets the node end the Lock and Campaign calls that wait here.
+    /// Shares `queue_calls` with the node, so that the node can end the Lock and Campaign calls that wait in this proxy.
     pub fn with_queue_calls(self, queue_calls: QueueCalls) -> Proxy {
         Proxy { queue_calls, ..self }
     }

@@ -13,7 +13,8 @@
 //! HEADERS grpc-status: 0                       <- an error sends only this frame ("Trailers-Only"), with grpc-message
 //! ```
 //!
-//! Each call takes these steps, beginning in [`Router::call`]:
+//! An *interceptor* may delay or refuse a call: it refuses the writes of a read-only caller, or injects a test server's faults. Apart from
+//! that, each call takes these steps, beginning in [`Router::call`]:
 //!
 //! 1. The router checks the headers, and runs its *guard*: a function that either rejects the call or identifies the caller.
 //! 2. The router looks up the method, and passes the call to the submodule for that kind of method: `unary`, `stream` or `duplex`.
@@ -125,16 +126,17 @@ impl CallInfo {
     }
 
     /// Whether the caller is etcd's Go client in a long-running program, rather than in an etcdctl command about members. A proxy uses this
-    /// to decide which URLs to put in a member list. Both callers send the same version header. But etcdctl calls right after it has
-    /// connected, and never uses the KV, Watch or Lease service. So a connection that is older, or has used one of these services
-    /// (`has_used_keys`), belongs to a program.
+    /// to decide which URLs to put in a member list. Both callers send the same version header. But such a command calls right after it has
+    /// connected, and never uses the KV, Watch or Lease service. So a connection belongs to a program if it is older than `startup`, or has
+    /// used one of these services (`has_used_keys`).
     pub fn is_from_go_program(&self) -> bool {
         let ConnectionUsage { opened, has_used_keys, .. } = &*self.connection;
         let startup = if self.credentials().token.is_some() { ETCDCTL_STARTUP_WITH_LOGIN } else { ETCDCTL_STARTUP };
         self.headers.contains_key(CLIENT_VERSION) && (has_used_keys.load(Ordering::Relaxed) || opened.elapsed() > startup)
     }
 
-    /// Identifies the caller again, because the users may have changed while the message was being received.
+    /// Identifies the caller again, because the users may have changed while the message was being received. Does nothing for an anonymous
+    /// caller.
     ///
     /// # Errors
     /// Any error that the guard returns.
@@ -289,9 +291,9 @@ impl Router {
         self.add(service, method, MethodKind::Unary, move |call| unary::serve(call, metrics.start(), stats.clone(), handler.clone()))
     }
 
-    /// Adds a server-streaming method. Set `stall` for finite streams, such as a snapshot, because they keep a revision from being
-    /// compacted until they end. The stream is reset if its client reads nothing for `stall`. Other streams (`None`) may idle for days at
-    /// little cost.
+    /// Adds a server-streaming method. The stream is reset if its client reads nothing for the time `stall`. Set `stall` for finite
+    /// streams, such as a snapshot, because they keep a revision from being compacted until they end. Pass `None` for long-lived streams,
+    /// which may idle for days at little cost.
     pub fn server_stream<S, F, Req, Fut, Resp, E>(
         self,
         service: &'static str,
@@ -414,10 +416,11 @@ impl Router {
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
 
-        // A stream of requests gets a buffered body, because h2 closes a connection that has too many unread frames.
+        // A stream of requests (a `bidi_stream` or `duplex` method) gets a buffered body, because h2 closes a connection that has too many
+        // unread frames.
         //
-        // An interceptor (see `interceptor_of`) may delay or refuse a call, by returning an `interference`. It sees a stream of requests
-        // here, as the stream opens. It sees any other call later, once the call's message has arrived.
+        // The interceptor sees such a stream here, as the stream opens, and may return an `interference` that delays or refuses it. Any
+        // other call is intercepted later, once its message has arrived.
         if matches!(self.methods.get(head.uri.path()), Some(Handler { kind: MethodKind::BidiStream, .. })) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
@@ -501,7 +504,8 @@ impl Router {
             Some(Handler { serve, .. }) => {
                 let intercepted = self.interceptor_of(&head, &open).map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
                 let user = caller.user.as_str().into();
-                // The default caller is anonymous, and has no credentials that the guard would have to recheck.
+                // Keep the guard, to identify the caller again once the message has arrived. The default caller is anonymous, and has no
+                // credentials to recheck.
                 let guard = if caller == Caller::default() { None } else { self.guard.clone() };
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));
                 serve(ServerCall {

@@ -44,12 +44,13 @@ pub(super) const AFTER_DIGITS: &str = ":";
 /// listing fails.
 pub(super) const LOG_OBJECTS_MAX: usize = if cfg!(test) { 500 } else { 1_000_000 };
 
-/// The reason for a backup. Retention applies to each kind separately, so that frequent bases never displace the scheduled backups.
+/// The reason for a backup. Retention applies to each kind separately, so that the frequent base backups never displace the scheduled
+/// backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackupKind {
     /// Scheduled, or made on demand.
     Regular,
-    /// A starting point for the shipped log.
+    /// Made for continuous backups, as a starting point for the shipped log.
     Base,
 }
 
@@ -64,11 +65,10 @@ impl BackupKind {
 /// Timestamp format of backup names. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 
-/// The size of the `last-try` file. The file is padded with spaces so that it can be overwritten in place on a full disk. Long errors are
-/// truncated.
+/// The size of the `last-try` file. The file is padded with spaces so that it can be overwritten in place on a full disk.
 pub(super) const LAST_TRY_BYTES: usize = 4096;
 
-/// Maximum length of a stored error message. JSON escaping may expand each byte to six bytes.
+/// Maximum length of the error message in `last-try`; a longer one is truncated. It fits even if JSON escapes each byte as six bytes.
 const ERROR_BYTES: usize = 600;
 
 /// A directory or bucket with backups. All methods may block.
@@ -154,12 +154,11 @@ pub(super) trait BackupWriter: Send {
     /// `Io` if the write fails.
     fn write(&mut self, bytes: &[u8]) -> Result<()>;
 
-    /// Syncs and verifies the backup, and gives it its final name. Fails if `stop` is cancelled first, or the revision is below
-    /// `min_revision`.
+    /// Syncs and verifies the backup, and gives it its final name. The backup's revision must be at least `min_revision`.
     ///
     /// # Errors
-    /// `Io` if storing fails; `Stopped` if `stop` is cancelled; `Failed` if the revision is too low; `Corrupt` or `Format` if the backup
-    /// does not read back as it was written.
+    /// `Io` if storing fails; `Stopped` if `stop` is cancelled first; `Failed` if the revision is too low; `Corrupt` or `Format` if the
+    /// backup does not read back as it was written.
     fn finish(self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo>;
 }
 
@@ -175,7 +174,7 @@ pub(super) fn encrypting(writer: Box<dyn BackupWriter>, keys: &Keys) -> Result<B
 struct Ciphertext(Box<dyn BackupWriter>);
 
 impl Ciphertext {
-    /// Recovers the store's error.
+    /// Recovers the store's error, which `write` has wrapped in an `io::Error`.
     fn error(err: io::Error) -> Error {
         err.downcast().unwrap_or_else(|err| Error::io("encrypt", "the backup", err))
     }
@@ -292,8 +291,8 @@ impl BackupInfo {
 
     /// Adds the cluster id and the lineage, which were read from the beginning of the backup.
     ///
-    /// A backup has two times: its name says when it began, and its header says when the state was taken. `lineage.point.created_ms`
-    /// arrives with the header's time, and is overwritten with the time in the name. `state_ms` gets the later of the two.
+    /// A backup has two times: its name says when it began, and its header says when the state was taken. `state_ms` gets the later of the
+    /// two. `lineage.point.created_ms` holds the header's time on entry, and the name's time in the result.
     pub(super) fn with_head(self, Head { cluster_id, mut lineage }: Head) -> BackupInfo {
         let mut state_ms = self.state_ms;
         if let Some(lineage) = &mut lineage {

@@ -69,8 +69,8 @@ impl ServerArgs {
     }
 }
 
-/// The variables that begin with `ETCD_` and are not empty, sorted. A variable that sets no flag gets an empty value, because only its name
-/// is needed, for a warning.
+/// The variables that begin with `ETCD_` and are not empty, sorted. If such a variable sets no flag, it is returned without its value,
+/// because the warning about it needs only its name.
 pub(super) fn etcd_variables(env: &Env) -> Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for (name, value) in env {
@@ -92,7 +92,7 @@ pub(super) fn flag_of_variable(variable: &str) -> Option<(&'static Flag<ServerSe
         .filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command) || flag.name == "config-file")
 }
 
-/// Returns the assignments for the variables that are not overridden by a flag.
+/// Returns the assignments for the variables that are not overridden by a flag. Adds a note for every variable.
 pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment], notes: &mut Vec<Note>) -> Vec<Assignment> {
     let mut assignments: BTreeMap<&'static str, Assignment> = BTreeMap::new();
     for (variable, value) in variables {
@@ -113,8 +113,8 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
     assignments.into_values().collect()
 }
 
-/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name. `refuse` gets each error, and
-/// returns `Ok` to go on, or an error to stop.
+/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name. `refuse` is called with the
+/// error of each invalid or unsupported value. It returns `Ok` to go on, or an error to stop.
 pub(super) fn apply(
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,

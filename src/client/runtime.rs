@@ -1,7 +1,7 @@
 //! The tasks and timers of a client. A client's calls may be polled on any executor, and may outlive its tokio runtime.
 //!
 //! So a call uses a `Task` to run work on the client's runtime, and `Timers` to sleep or to time out. `RuntimeShutdown` tells the timers
-//! that the runtime is about to end. Their waits then fail with `Stopped` instead of panicking.
+//! that the runtime is about to end. Sleeps and timeouts then fail with `Stopped` instead of panicking.
 //!
 //! # Invariants
 //! - A caller may stop polling a future at any point, for any time. A stalled future must not hold anything shared, such as a lock, a
@@ -69,7 +69,7 @@ impl<T> Drop for Task<T> {
     }
 }
 
-/// Announces a runtime's shutdown to clients that outlive it. tokio's timers panic if they are polled after that.
+/// Announces a runtime's shutdown to clients that outlive it. tokio's timers panic if they are polled after their runtime has shut down.
 #[derive(Clone, Default)]
 pub(crate) struct RuntimeShutdown {
     announced: CancellationToken,
@@ -92,8 +92,8 @@ impl RuntimeShutdown {
             }
         }
 
-        // The clones of `shutdown` share a guard that cancels `unused` when the last of them is dropped. The sentinel waits for that. Its
-        // own copy, in `announcer`, has no guard, or the wait would never end.
+        // The clones of `shutdown` share a guard that cancels `unused` when the last of them is dropped. The sentinel waits for `unused`.
+        // The sentinel's own clone, in `announcer`, has no guard, or the wait would never end.
         let unused = CancellationToken::new();
         let announcer = AnnounceOnDrop(RuntimeShutdown::default());
         let shutdown = RuntimeShutdown { _in_use: Some(Arc::new(unused.clone().drop_guard())), ..announcer.0.clone() };

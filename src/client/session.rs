@@ -5,21 +5,21 @@
 //!
 //! # Notification
 //! Locks and leaderships are lost when their lease expires, and other sessions may then acquire them. No member lets the lease expire
-//! before its TTL has passed since the last successful renewal was *sent*. The session is `lost` a *margin* before that: a quarter of the
-//! TTL, clamped to between half a second and five seconds. The margin gives the caller time to stop work that relies on the lease. All
-//! times use the monotonic clock.
+//! before its TTL has passed since the last successful renewal was *sent*. The session counts as lost a *margin* before that time. The
+//! margin is a quarter of the TTL, clamped to between half a second and five seconds. The margin gives the caller time to stop work that
+//! relies on the lease. All times use the monotonic clock.
 //!
 //! # Failures of the cluster
 //! The next renewal is sent a third of the TTL after the last one, and retried until it succeeds, on all members at once if necessary (see
-//! [`renew`](super::remote)). So a session can survive the election of a new Raft leader, or any other failure. A member only has to
-//! respond again in time: at least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, a renewal is sent every 5 s, and
-//! the margin begins 11.25 s after the last successful one. So the session survives any failure of up to 6 s, and one of up to 11 s if it
-//! begins right after a renewal. A longer TTL survives longer failures.
+//! [`renew`](super::remote)). So a session survives the election of a new Raft leader, or any other failure, if some member responds again
+//! at least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, a renewal is sent every 5 s, and the margin begins 11.25
+//! s after the last successful one. So the session survives any failure of up to 6 s, and one of up to 11 s if it begins right after a
+//! renewal. A longer TTL survives longer failures.
 //!
 //! # Restores
 //! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost when the client notices a restore,
 //! which ends the client's [epoch](super::epoch). The lease is then left to expire with those keys. Some restores give no other sign than
-//! changed keys. To find those, the session's [`audit`] compares the keys of its locks with the store after each renewal.
+//! changed keys. To detect such a restore, the session's [`audit`] compares the keys of its locks with the store after each renewal.
 //!
 //! # Foreign leases
 //! A member's Lock and Election services act for clients that renew their leases themselves. A [session for such a
@@ -91,8 +91,8 @@ struct SharedSession {
 enum LeaseOwner {
     /// The task renews the lease until the session is dropped.
     Session { _renewer: Task },
-    /// The session belongs to one Lock or Campaign call. The token lasts until that call and its cleanup have ended, so that a member which
-    /// stops can wait for both.
+    /// The session belongs to one Lock or Campaign call. `_call` is held until that call and its cleanup have ended, so that a stopping
+    /// member can wait for both.
     Foreign { _call: TaskTrackerToken },
 }
 
@@ -187,7 +187,8 @@ impl Session {
 
     /// A session for a foreign lease, which the caller of a service renews itself. A missing lease is detected only when a key is attached
     /// to it. Several sessions may use the same lease, and so the same key in the queue of a lock or election. Sessions that enter queues
-    /// therefore share `keys`, the locks on those keys. The session counts in `calls` until its last clone is dropped.
+    /// therefore share `keys`, the in-process locks by which they take turns at such a key. `calls` tracks the session until its last clone
+    /// is dropped.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, keys: Arc<KeyLocks>, calls: &TaskTracker) -> Session {
         let (audit, _) = Audit::new(client.clone(), lease, keys);
         let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX, CancellationToken::new());
@@ -345,9 +346,9 @@ async fn maintain(client: Client, lease: i64, ttl: Duration, validity: Arc<Lease
     }
 }
 
-/// Renews a lease until the session is lost, and cancels `validity.lost` on exit. `renew` takes the timeout after which to try other
-/// members, and whether the previous attempt failed; it returns the new TTL, or 0 if the lease is gone. `confirmed` is the time at which
-/// the last successful grant or renewal was sent.
+/// Renews a lease until the session is lost, and cancels `validity.lost` on exit. `renew` takes two arguments: the timeout after which to
+/// try other members, and whether the previous attempt failed. It returns the new TTL, or 0 if the lease is gone. `confirmed` is the time
+/// at which the last successful grant or renewal was sent.
 async fn keep_alive<F: Future<Output = Result<i64>>>(
     renew: impl Fn(Duration, bool) -> F,
     lease: i64,
@@ -395,7 +396,7 @@ async fn keep_alive<F: Future<Output = Result<i64>>>(
                     tracing::debug!(lease = %format_args!("{lease:x}"), error = %err, "failed to renew a lease");
                     tokio::time::sleep_until((sent + RENEWAL_RETRY).max(Instant::now()).min(until)).await;
                 }
-                // Timed out; the next iteration handles that.
+                // `until` has passed, so the next iteration reports the loss.
                 Err(_) => {}
             }
         }

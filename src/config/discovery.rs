@@ -27,7 +27,7 @@ pub struct Discovery {
     pub tls: TlsFiles,
     /// Whether to accept endpoints whose certificates cannot be verified. For tests only.
     pub insecure_skip_tls_verify: bool,
-    /// The user to log in as. Default: none.
+    /// The user to log in as: a name, or `name:password` if `password` is empty. Default: none.
     pub user: String,
     /// That user's password.
     pub password: String,
@@ -35,7 +35,8 @@ pub struct Discovery {
     pub dial_timeout: Duration,
     /// The timeout of a request. Default: 5 s.
     pub request_timeout: Duration,
-    /// The domain whose SRV records list the members: `_etcd-server-ssl._tcp` for `https`, and `_etcd-server._tcp`. Default: none.
+    /// The domain whose SRV records list the members: `_etcd-server-ssl._tcp` for `https`, and `_etcd-server._tcp` for `http`. Default:
+    /// none.
     pub srv: String,
     /// A suffix for those service names, as in `_etcd-server-NAME._tcp`. Default: none.
     pub srv_name: String,
@@ -58,7 +59,7 @@ impl Default for Discovery {
     }
 }
 
-// Omits the token and the user, which may include the password.
+// Omits the secrets. The user is one of them, because it may have the form `name:password`.
 impl fmt::Debug for Discovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Discovery")

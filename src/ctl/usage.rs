@@ -22,7 +22,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(1800);
 pub struct UsageReport {
     member: String,
     response: UsageResponse,
-    /// The members that are down, or that were asked in vain.
+    /// The members that are down, or that failed to return a report.
     pub missing: MissingMembers,
 }
 
@@ -57,8 +57,7 @@ impl UsageReport {
         rest
     }
 
-    /// The named rows, followed by a row for everything else. That row is left out if `measure`, the figure that tells whether anything is
-    /// left, is 0 for it.
+    /// `rows` with their names, followed by a row for everything else unless that row's `measure` is 0.
     fn with_rest(&self, rows: &[SpaceRow], measure: fn(&Space) -> u64) -> impl Iterator<Item = (String, Space)> {
         let rest = self.rest(rows);
         named(rows).chain((measure(&rest) > 0).then(|| (REST.into(), rest)))

@@ -1,7 +1,7 @@
 //! Placement: the ranking of nodes as servers, for the bootstrap and for the reconciler.
 //!
-//! Servers are spread over zones as evenly as the eligible nodes allow. A node without a zone ranks below a node in a zone with no server,
-//! and above a node in a zone that already has a server.
+//! Servers are spread over zones as evenly as the eligible nodes allow. The best new server is a node in a zone that has no server yet,
+//! then a node whose zone is unknown, then a node in a zone that has a server.
 
 use std::cmp::Reverse;
 
@@ -15,7 +15,9 @@ pub(super) const DEFAULT_PRIORITY: u32 = 1;
 pub(crate) struct Placement {
     /// Empty if unknown.
     pub zone: String,
+    /// Whether the node may be a server: it is not marked as ineligible, and its disk is not full.
     pub is_eligible: bool,
+    /// `KV_LEADER_PRIORITY`. Among nodes in equally crowded zones, the highest priority is preferred.
     pub priority: u32,
 }
 
@@ -36,9 +38,10 @@ impl From<&Report> for Placement {
 }
 
 impl Placement {
-    /// Ranks this node as an addition to `servers`; lower is better.
+    /// Ranks this node as an addition to `servers`, by the crowding of its zone and then by its priority; a lower rank is better.
     pub fn rank<'a>(&self, servers: impl IntoIterator<Item = &'a Placement>) -> (usize, Reverse<u32>) {
-        // Each server in the same zone counts 2, so that a node without a zone ranks between no server and one server.
+        // Each server in the same zone counts 2, so that an unknown zone (1) ranks between a zone with no server (0) and a zone with one
+        // (2).
         let crowding = if self.zone.is_empty() { 1 } else { 2 * servers.into_iter().filter(|server| server.zone == self.zone).count() };
         (crowding, Reverse(self.priority))
     }

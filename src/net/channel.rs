@@ -75,7 +75,8 @@ pub(crate) struct ChannelConnector {
     pub tcp_timeout: Duration,
     /// Timeout for the whole connection setup. On a busy machine, a TLS handshake takes much longer than TCP.
     pub connect_timeout: Duration,
-    /// The idle time after which the server is pinged while a call is in flight, and the ping timeout: see [`liveness`].
+    /// The silence after which the server is pinged while a call is in flight, and the ping timeout: see [`liveness`]. `None` sends no
+    /// pings.
     pub keep_alive: Option<(Duration, Duration)>,
     /// The name of the CA setting, for the error when it is missing.
     pub ca_setting: &'static str,
@@ -138,7 +139,7 @@ impl ChannelConnector {
     /// # Errors
     /// As [`check`](Self::check).
     pub fn lazy(&self, url: &Url) -> Result<Channel, String> {
-        // Nothing waits for the server's first byte here, so the receiver of that report is dropped.
+        // Nothing waits for the server's first byte here, so the report about that byte gets no receiver.
         Ok(self.endpoint(url)?.connect_with_connector_lazy(self.stream_connector(url, watch::channel(None).0)))
     }
 
@@ -147,7 +148,7 @@ impl ChannelConnector {
     /// # Errors
     /// The reason why the connection failed. No request has been sent.
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<Channel, String>> {
-        // The connection reports through this channel whether the server's first byte, its *greeting*, looks like HTTP/2.
+        // The connection reports through `greeted` whether the server's first byte, its *greeting*, looks like HTTP/2.
         let (greeted, mut greeting) = watch::channel(None);
         let endpoint = self.endpoint(url);
         let connector = self.stream_connector(url, greeted);
@@ -233,7 +234,7 @@ impl<R> Resolve for R where
 {
 }
 
-/// The system's resolver, with an optional order of its results.
+/// The system's resolver, with an optional function that filters and orders its results.
 #[derive(Clone)]
 pub(crate) struct SystemResolver(pub Option<AddressOrder>);
 

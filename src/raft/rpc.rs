@@ -1,6 +1,6 @@
 //! Raft RPCs: converts between openraft's types and the messages exchanged with a [member](MemberClient).
 //!
-//! Every failure is reported to openraft as "unreachable", so it backs off and retries whatever the cause.
+//! Every failure is reported to openraft as "unreachable", so that openraft backs off and retries, whatever the cause.
 
 use std::future::Future;
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
             // `keeps_order` holds for a route over a peer stream, which delivers several requests in order. Only there may `coalesce` delay
             // the empty appends that merely announce a commit. A follower with streams also learns of commits from the replies to its
-            // forwarded requests, so the delay is harmless. A follower of a release without streams does not learn of commits that way.
+            // forwarded requests, so the delay is harmless. A follower of a release without streams depends on those appends.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
@@ -102,7 +102,8 @@ impl NetTransferLeader<TypeConfig> for MemberClient {
             return Ok(Ok(()));
         }
         tracing::warn!(peer = %format_args!("{:x}", self.id()), error = response.refused, "a member refused the leadership transfer");
-        // The refusal is only a text, so report it as an arbitrary one of openraft's errors. openraft merely logs it.
+        // The refusal is only a text, so report it as `LogNotFlushed`. Any of openraft's errors would do, because openraft merely logs the
+        // error.
         Ok(Err(TransferLeaderError::LogNotFlushed { expected: rpc.last_log_id().copied(), actual: None }))
     }
 }
@@ -164,6 +165,7 @@ impl MemberClient {
         let previous = request.previous.map(log_id_from_proto);
         // The entry up to which the member's log matches if the call succeeds.
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
+        // A bug that only a simulation plants, to check that the simulation detects it.
         let drops_late = self.sends_heartbeats && environment::has_planted_bug(Fault::LateRepliesDropped);
         let limit = if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() };
         let response = route.call(method, request, limit);
@@ -190,16 +192,17 @@ impl MemberClient {
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // An error here is a conflict: the member lacks the entry `previous`. If it has acknowledged that entry or a later one
-            // (`acked`), it has lost entries, for example because its disk was rolled back. The member must be told, so that it votes as if
-            // it still had them. It already knows only if this request was a heartbeat whose `previous` was `acked`. A conflict always has
-            // a `previous`, so the comparisons are between two `Some`s.
+            // An error here is a conflict: the member lacks the entry `previous`, which is then `Some`. If the member has acknowledged that
+            // entry or a later one (`acked`), it has lost entries, for example because its disk was rolled back. It must learn of the loss,
+            // so that it votes as if it still had them.
+            //
+            // The member learns of it only from a heartbeat whose `previous` is `acked`. So the loss is still unreported unless this
+            // request was such a heartbeat.
             let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)
             {
-                // The member notices a loss only when a heartbeat names an entry that its log lacks. Send one now, because openraft's later
-                // heartbeats will no longer name the lost entries.
+                // Send that heartbeat now, because openraft's later heartbeats will no longer name the lost entries.
                 let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };
                 let notify = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
                 Box::pin(notify).await.map_err(|err| unreachable(id, &err.into()))?;

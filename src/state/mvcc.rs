@@ -7,6 +7,8 @@
 //! key's last write up to *r*. [Compaction](Store::compact_step) removes the records that no read at the compacted revision or later can
 //! see.
 //!
+//! A key is *live* unless its last write is a deletion. A record is *dead* once a compaction has marked it for removal.
+//!
 //! The store calls no other part of the member: a commit *returns* its events ([`Committed`]), and the code that applies the log passes
 //! them on to leases and watches.
 //!
@@ -96,8 +98,9 @@ pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 102
 /// The reads of such requests have further limits: see `range::InlineBudget`.
 pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 
-/// The number of revisions (16 MiB) that a compaction removes from the index before it marks their records as dead in the history. The
-/// number is lower if the history has little memory for unwritten records. It may be exceeded by the revisions of one step or of one key.
+/// The number of revisions that a compaction removes from the index before it marks their records as dead in the history. Their list takes
+/// 16 MiB. The number is lower if the history has little memory for unwritten records. It may be exceeded by the revisions of one step or
+/// of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
 /// Limits on the number of a writer's events, and on the bytes of its deleted keys. Beyond either limit, a [sparing](Writer::sparing)
@@ -108,15 +111,15 @@ const KEPT_KEY_BYTES_MAX: usize = 2 << 20;
 /// The number of keys that one step of a compaction changes while it holds the lock.
 const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 
-/// The bytes that one step of a compaction's hash or of a delete reads. The limit may be exceeded by one record.
+/// The bytes that are read in one step of a delete, or of a compaction's hash. The limit may be exceeded by one record.
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
 
 /// The maximum total length of a range's start and end, if the range is to be cached with a result, such as its number of keys. Results for
 /// longer ranges are computed each time.
 const CACHED_RANGE_BYTES_MAX: usize = 4096;
 
-/// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below the mark are refused immediately.
-/// Background tasks remove the records later, and resume that work after a restart.
+/// Name of the stored *compaction mark*: the revision of the last requested compaction, as 8 bytes, big-endian. Reads below the mark are
+/// refused immediately. Background tasks remove the records later, and resume that work after a restart.
 pub(crate) const META_COMPACTED: &[u8] = b"mvcc/compacted";
 
 /// The revision of an empty store, as in etcd.
@@ -171,7 +174,7 @@ impl KeyRange {
         if let KeyRange::Span(_, end) = self { Some(end) } else { None }
     }
 
-    /// The first key, and the end of the range; `None` for a single key.
+    /// The start and the end of the range; `None` for a [`KeyRange::Key`].
     fn span(&self) -> Option<(&[u8], Bound<'_>)> {
         match self {
             KeyRange::Key(_) => None,
@@ -259,10 +262,11 @@ struct Pass {
     /// The key to continue from; `None` once the pass has visited all keys.
     from: Option<Vec<u8>>,
     /// Revisions that are no longer in the index but not yet marked as dead in the history. The pass collects up to [`DYING_MAX`] of them
-    /// from many keys, and then marks them in revision order. A history block is thus marked once, and usually removed whole, instead of
-    /// once for each key that has a record in it. Marking proceeds in steps, so that the history can be written out in between. If a crash
-    /// loses some marks, the next pass finds those revisions again. Each key's history stays consistent after the restart, because its
-    /// revisions are marked in ascending order, so the unmarked revisions form a suffix of that history.
+    /// from many keys, and then marks them in revision order. A history block is thus updated once, instead of once for each key that has a
+    /// record in it, and is usually removed whole. Marking proceeds in steps, so that the history can be written out in between.
+    ///
+    /// If a crash undoes some of the marking, the next pass finds those revisions again. Each key's history stays consistent after the
+    /// restart, because its revisions are marked in ascending order, so the unmarked revisions form a suffix of that history.
     dying: Vec<Revision>,
     /// Whether the pass is marking `dying` as dead, rather than collecting more revisions. While it is, `dying` is in descending order, so
     /// that each step takes its revisions off the end.
@@ -317,8 +321,8 @@ impl Current {
 impl Store {
     /// Reads the history and builds the index from it.
     ///
-    /// Calls `attached` for each live key that has a lease. Also returns the values that are stored alongside the records, such as the
-    /// leases.
+    /// Calls `attached` with the lease and the key, for each live key that has a lease. Besides the store, returns the values that are
+    /// stored alongside the records, such as the leases.
     ///
     /// # Errors
     /// `Corrupt` when a record is damaged, `Io` when the disk fails.
@@ -429,14 +433,15 @@ impl Store {
     }
 
     /// The fraction of the index's entries whose keys were deleted exactly at the compacted revision. As in etcd, it takes a later
-    /// compaction to drop them.
+    /// compaction to drop these entries.
     pub fn compacted_deletion_share(&self) -> f64 {
         let state = self.state();
         (state.compacted_deletions as f64 / state.index.len().max(1) as f64).min(1.0)
     }
 
     /// Whether a range has more than `count` keys, including the deleted ones that the index still has. The entries are visited only if a
-    /// cheap upper bound exceeds `count`: the live keys of the range plus the deleted keys of the whole index.
+    /// cheap upper bound exceeds `count`: the live keys of the range plus the deleted keys of the whole index. Always false for a
+    /// [`KeyRange::Key`].
     pub fn has_more_entries(&self, range: &KeyRange, count: usize) -> bool {
         let state = self.state();
         let deleted_keys = state.index.len() - state.index.live();
@@ -457,12 +462,13 @@ impl Store {
         steps.flatten().filter_map(|(revision, record)| Event::of_record(revision, &record))
     }
 
-    /// The disk space that deleting all keys would take before a compaction frees any.
+    /// The additional disk space that deleting all keys would take, until a compaction frees space.
     pub fn deletion_bytes(&self) -> u64 {
         read(&self.state).deletion.disk_bytes
     }
 
-    /// Counts the index entries in a range, including those of deleted keys, up to `max`.
+    /// Counts the index entries in a range, including those of deleted keys, up to `max`. A [`KeyRange::Key`] counts as 1, even if the key
+    /// does not exist.
     fn count_entries(&self, range: &KeyRange, max: usize) -> usize {
         let Some((start, end)) = range.span() else { return 1 };
         let mut count = 0;
@@ -589,9 +595,9 @@ impl Store {
         (compacted >= 0).then(|| (META_COMPACTED.to_vec(), Bytes::copy_from_slice(&compacted.to_be_bytes())))
     }
 
-    /// Takes one bounded step of the next requested compaction. Returns how many records it removed, or `None` when there is nothing to do
-    /// now: the compaction is complete, or a [`Pin`] blocks the remaining work. During a [long write](long_write) it does nothing, and
-    /// returns `Some(0)`.
+    /// Takes one bounded step of the next requested compaction. Returns how many records it has marked as dead, which may be 0 although
+    /// work remains. Returns `None` when there is nothing to do now: the compaction is complete, or a [`Pin`] blocks the remaining work.
+    /// During a [long write](long_write) it does nothing, and returns `Some(0)`.
     ///
     /// # Errors
     /// Fails if a record cannot be read.
@@ -606,7 +612,7 @@ impl Store {
             Some(pass) => pass,
             None => {
                 // `wanted` is the oldest request that is not done yet, or the compaction mark if there is no such request, as after a
-                // restart. The pass goes only as far towards `wanted` as the pins allow: to `upto`.
+                // restart. The pass compacts up to `upto`: `wanted`, or the oldest pin if that is lower.
                 let newest = self.state().compacted;
                 let wanted = lock(&self.requested).iter().copied().find(|at| *at > compaction.done).map_or(newest, |at| at.min(newest));
                 let pinned = self.pins.oldest();
@@ -627,7 +633,8 @@ impl Store {
         };
 
         let step = self.pass_step(&mut pass);
-        // Keep the pass after an error, too, because its revisions are no longer in the index and must still be marked as dead.
+        // Keep an unfinished pass even if the step has failed, because the revisions in `dying` are no longer in the index and must still
+        // be marked as dead.
         if pass.hash.is_none() && pass.from.is_none() && pass.dying.is_empty() {
             compaction.done = pass.upto;
             write(&self.state).compacted_deletions = pass.kept_deletions;
@@ -650,7 +657,7 @@ impl Store {
             return Ok(0);
         }
 
-        // Collect the dead revisions up to a limit. They are sorted in descending order, so that the oldest can be split off the end.
+        // Collect revisions in `dying`, up to a limit. They are sorted in descending order, so that the oldest can be split off the end.
         if !pass.is_marking {
             if let Some(from) = pass.from.take() {
                 pass.from = self.drop_superseded(&from, pass);
@@ -673,7 +680,8 @@ impl Store {
         Ok(dying.len())
     }
 
-    /// Removes from the index the revisions that no read can see after this pass, starting at key `from`. Returns the key to continue from.
+    /// Removes from the index the revisions that no read can see after this pass, starting at key `from`. Adds them to `pass.dying`.
+    /// Returns the key to continue from, or `None` after the last key.
     fn drop_superseded(&self, from: &[u8], pass: &mut Pass) -> Option<Vec<u8>> {
         let upto = pass.upto;
 
@@ -788,7 +796,7 @@ pub(crate) struct Writer<'a> {
     /// Set by [`sparing`](Self::sparing).
     is_sparing: bool,
     deleted_key_bytes: usize,
-    /// The response keeps no further pairs once they have more bytes than this.
+    /// Set by [`limit_pairs`](Self::limit_pairs).
     pair_bytes_max: usize,
     /// Becomes [`Committed::leases`].
     leases: Vec<(Bytes, i64, i64)>,
@@ -799,8 +807,8 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Makes the writer drop its events if there are many, because they would take several times the memory of their records. Such a commit
-    /// has to be [published in steps](watch::WatchHub::publish_in_steps), which reads the events back from the history.
+    /// Makes the writer drop its events if there are many, because they would take several times the memory of their records. A commit
+    /// without its events has to be [published in steps](watch::WatchHub::publish_in_steps), which reads the events back from the history.
     pub fn sparing(self) -> Self {
         Writer { is_sparing: true, ..self }
     }

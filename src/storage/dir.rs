@@ -132,7 +132,7 @@ impl DataDir {
     /// - `Config` when the member's log is not in `wal_dir`.
     /// - `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
-        // An embedded node's data directory has another layout. The string is the remedy that the error names.
+        // Refuse an embedded node's data directory, which has another layout. The string is the remedy that the error names.
         super::kind::refuse_node(dir, "start it with `quorate embed`, with KV_DATA_DIR and the node's other variables")?;
         // The host may change its working directory later.
         let absolute = |path: &Path| std::path::absolute(path).map_err(|err| Error::io("resolve", path, err));
@@ -186,7 +186,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// The progress of `--force-new-cluster`.
+    /// The progress of `--force-new-cluster`; `None` if the file `forced` does not exist.
     ///
     /// # Errors
     /// `Io`.
@@ -214,7 +214,7 @@ impl DataDir {
         }
     }
 
-    /// Durably changes the member's cluster id.
+    /// Durably changes the member's cluster id. Does nothing if the directory has no identity yet.
     ///
     /// # Errors
     /// `Io`; the directory is then unchanged.
@@ -222,7 +222,7 @@ impl DataDir {
         self.identity.clone().map_or(Ok(()), |identity| self.write_identity(Identity { cluster_id, ..identity }))
     }
 
-    /// Durably changes the member's name.
+    /// Durably changes the member's name. Does nothing if the directory has no identity yet.
     ///
     /// # Errors
     /// `Io`; the directory is then unchanged.
@@ -330,7 +330,8 @@ pub(crate) fn is_rebuilding(member: &Path) -> bool {
     member.join(REBUILDING).exists()
 }
 
-/// The first of `names` that is a file, or a directory with content. Deployment tools create and mount empty directories in advance.
+/// The first of `names` that is a file, or a directory with content other than `lost+found`. Empty directories do not count, because
+/// deployment tools create and mount them in advance.
 fn first_with_data<'a>(dir: &Path, names: impl IntoIterator<Item = &'a str>) -> Result<Option<&'a str>> {
     for name in names {
         let path = dir.join(name);
@@ -352,8 +353,8 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
 }
 
 /// Verifies the identity in a `member` directory, bypassing the page cache, and writes it again if it is damaged. A damaged file does not
-/// reveal its format version, so the caller passes what it knows from [`is_upgraded`]. If that is false, the new file has version 1, so
-/// that the first release can still open the directory.
+/// reveal its format version, so the caller says whether the directory has been upgraded. If not, the new file has version 1, so that the
+/// first release can still open the directory.
 ///
 /// # Errors
 /// `Io`.

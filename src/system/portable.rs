@@ -83,7 +83,7 @@ pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
     Ok((found.dev(), found.ino()))
 }
 
-/// Removes the file when it is dropped.
+/// The path of a temporary file. Dropping it removes the file.
 pub(crate) type TransientPath = tempfile::TempPath;
 
 /// Creates a temporary file that only this user can read. A killed process leaves it behind.
@@ -142,7 +142,7 @@ pub fn raise_open_file_limit() {
     }
 }
 
-/// Unsupported, so the limit is the socket's whole send buffer.
+/// Unsupported, so unsent bytes may fill the socket's whole send buffer.
 pub(crate) fn limit_unsent_bytes(_: &impl AsFd, _: u32) -> io::Result<()> {
     Err(Errno::OPNOTSUPP.into())
 }

@@ -1,7 +1,8 @@
 //! HTTP proxies for object stores, from the store's options or from `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`.
 //!
 //! # Invariants
-//! - A proxy from the environment is not used for this machine, or for the instance metadata services that issue its credentials.
+//! - A proxy from the environment is not used to reach this machine, or the instance metadata services that issue the machine's
+//!   credentials.
 //! - Errors do not contain a proxy's credentials.
 
 use std::error::Error;
@@ -74,13 +75,14 @@ fn is_local(host: &str) -> bool {
     }
 }
 
-/// Connects to the host of a URL, or else to its proxy, which opens a tunnel for `https`.
+/// Connects to `proxy` if there is one, and otherwise to the host of `to`. For `https`, the proxy is asked for a tunnel to that host.
 pub(super) async fn connect(to: &Uri, proxy: Option<&Intercept>, resolver: Resolver) -> Result<TcpStream, String> {
     let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.enforce_http(false);
     let Some(proxy) = proxy else { return call(tcp, to).await };
 
     let connected = if to.scheme() == Some(&Scheme::HTTPS) {
+        // The `fold` adds the proxy's credentials to the tunnel, if there are any.
         call(proxy.basic_auth().into_iter().cloned().fold(Tunnel::new(proxy.uri().clone(), tcp), Tunnel::with_auth), to).await
     } else {
         call(tcp, proxy.uri()).await

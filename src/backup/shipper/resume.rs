@@ -1,4 +1,4 @@
-//! Finds the entry after which a member ships its log, when it starts or is elected.
+//! Finds the entry after which a member ships its log to the backup store (here, *the store*), when the member starts or is elected.
 //!
 //! A *chain* is a full backup, called its *base*, and the log segments that follow it without a gap. Each chain belongs to one
 //! [timeline](crate::raft::timeline), which is identified by a pair: the cluster's id and the timeline's own id. A *cursor* marks the last
@@ -37,7 +37,7 @@ pub(super) struct Stored {
     last: Option<(u64, u32)>,
     /// The chain to continue, if any.
     chain: Option<Chain>,
-    /// The end of a chain whose log is unbroken, but that is not continued.
+    /// The end of the stored chain, if its log is unbroken but a new base is to supersede it.
     superseded_end: Option<TimelinePoint>,
     /// Whether the listed chain must not be continued: its last segment or its base is unreadable, or the base is from another release or
     /// key.
@@ -45,8 +45,9 @@ pub(super) struct Stored {
 }
 
 impl Shipper {
-    /// Returns the cursor from which to ship, and a second cursor at the end of the stored chain if a new base is to supersede that chain.
-    /// Returns `None` if the caller has to start over.
+    /// Returns the cursor from which to ship; its index is 0 if a new base is needed. If that base supersedes an unbroken chain, a second
+    /// cursor marks the chain's end, where the gap begins. Returns `None` if the caller has to start over, because the timeline has changed
+    /// or this process is no longer responsible for the backups.
     pub(super) async fn resume(&self) -> Result<Option<(Cursor, Option<Cursor>)>> {
         // A read barrier waits until this member has applied every write that was acknowledged before it.
         self.member.reads.barrier().await?;
@@ -68,7 +69,7 @@ impl Shipper {
 
         // After this barrier, the member has every entry that its cluster could have shipped before the listing.
         self.member.reads.barrier().await?;
-        // Start over if this process is no longer responsible for the backups, or if the timeline has changed meanwhile.
+        // The waits above may have outlasted this process's responsibility for the backups, or the timeline.
         if !self.maker.is_on_duty() || timeline != self.timeline() {
             return Ok(None);
         }
@@ -98,7 +99,8 @@ impl Shipper {
         self.maker.run_tracked(prepare).await?;
         self.record_store().await;
 
-        // The new heartbeats carry over two facts from the stored log: how far it was shipped, and when all writes were last saved.
+        // The shipper's heartbeat, the object in which it reports its progress, carries over two facts from the stored log: how far it was
+        // shipped, and when all writes were last saved.
         let shipped_before = stored.catalog.logs.get(&timeline).map(StoredLog::end).unwrap_or_default();
         let saved_before = stored.catalog.logs.get(&timeline).and_then(|log| log.heartbeat?.saved_at());
         let cursor_at = |end: TimelinePoint| {
@@ -118,8 +120,8 @@ impl Shipper {
         Ok(Some((cursor, superseded)))
     }
 
-    /// Lists the member's own chain. Also leaves the listing for the supervisor, which updates the member's health from it. The count of
-    /// the backups made so far lets the supervisor recognize an outdated listing.
+    /// Reads the stored part of `timeline`. Also leaves the listing for the backup `supervisor`, which updates the member's health from it.
+    /// The listing comes with `made`, the number of backups made so far, so that the supervisor can recognize it as outdated.
     pub(super) async fn read_stored(&self, timeline: TimelineKey) -> Result<Stored> {
         let made = self.member.counters().backups.made.get();
         let stored = self.maker.read_store(move |store| read(store, timeline)).await?;
@@ -136,7 +138,8 @@ impl Shipper {
             return Ok(true);
         }
 
-        // The member has got at least as far as the store. Compare the last shipped entry with its own, if it still has that entry.
+        // The member has got at least as far as the store. Compare the last shipped entry with the member's own. If either is unavailable,
+        // assume that they agree.
         let Some((last, expected)) = stored.last else { return Ok(false) };
         Ok(self.entries(last, last).await?.first().is_some_and(|own| fingerprint(own) != expected))
     }
@@ -148,7 +151,8 @@ fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
 }
 
 fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
-    // The base is the newest one that is encrypted if, and only if, the store has a key. List the log after it, or else only the log's end.
+    // Take the newest encrypted base if the store has a key, and otherwise the newest plain one. List the log after that base. Without a
+    // base, list only the log's end.
     let base = catalog.current_base(timeline, store.keys().encrypts()).cloned();
     catalog.list_after_index(store, timeline, base.as_ref().map_or_else(|| catalog.end(timeline), BackupInfo::point).index)?;
 
@@ -168,8 +172,9 @@ fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKe
         None => false,
     };
 
-    // The chain is unbroken if no shipped segment lies beyond its end. It is continued only if it also reaches the end of the timeline, and
-    // is usable. Otherwise a new base supersedes it, and the shipper fills the gap between the two.
+    // The chain is broken if its end is unreadable, or if `last` lies beyond that end. An unbroken chain is continued if it is usable and
+    // reaches the end of the timeline. If not, a new base supersedes it, and the shipper fills the gap between the two. After a broken
+    // chain, no gap is filled.
     let unbroken = chain.filter(|chain| !is_end_unreadable && last.is_none_or(|(index, _)| index <= chain.end.index));
     let (chain, superseded_end) = match unbroken {
         Some(chain) if chain.end.index == end && !is_chain_unusable => (Some(chain), None),

@@ -123,10 +123,11 @@ pub struct RemoteOptions {
     pub password: Secret,
     /// Whether to accept servers whose certificates cannot be verified.
     pub(crate) skip_verify: bool,
-    /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
+    /// The ID of the expected cluster, if known. quorate members of any other cluster reject the calls. etcd does not, so the client also
+    /// checks the server's id: see `strangers`.
     pub(crate) cluster: Option<u64>,
-    /// An embedded node's record of the times that its store was replaced, as by a restore. The node passes the record in, so that the
-    /// record outlives each of the node's remote clients.
+    /// An embedded node's epochs, which end when its store is replaced, as by a restore. The node passes them in, so that they outlive each
+    /// of its remote clients.
     pub(crate) epochs: Option<Epochs>,
     /// The memory pool that is charged for the unread events of the watches that a proxy forwards.
     pub(crate) memory: Option<std::sync::Arc<crate::budget::memory::ClientMemory>>,

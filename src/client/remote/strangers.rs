@@ -8,7 +8,7 @@
 //!
 //! # Caveats
 //! - The cluster itself may refuse a client's first call as another service would. The client returns that error once all members have
-//!   refused. So if one member is down, the client keeps trying it, and the call fails only at the request timeout.
+//!   refused. So if one member is down, the client keeps trying that member, and the call fails only at the request timeout.
 
 use std::time::Duration;
 
@@ -29,13 +29,16 @@ pub(super) fn is_foreign_refusal(err: &Error) -> bool {
 }
 
 impl RemoteBackend {
-    /// Whether this error may be that of another service, and the client has another endpoint. The call was not executed.
+    /// Whether a refused call should go to another endpoint: the refusal may be that of another service, the server has answered no call on
+    /// this connection (`is_member`), and there is another endpoint. Such a call was not executed.
     pub(super) fn may_be_stranger(&self, connection: &MemberConnection, err: &Error) -> bool {
         is_foreign_refusal(err) && !connection.channel.server.is_member() && self.shared.connections.destinations().len() > 1
     }
 
-    /// Checks once that the connection leads to the expected cluster, if there is one. If the inner result is an error, the caller may try
-    /// the next member.
+    /// Checks that the connection leads to the expected cluster, unless no cluster is expected or the server already counts as a member.
+    /// `left` is the call's remaining time.
+    ///
+    /// Returns `Ok(Err(_))` if the server is a stranger or does not answer; the caller may then try the next member.
     ///
     /// # Errors
     /// `Stopped`.
@@ -45,13 +48,14 @@ impl RemoteBackend {
             return Ok(Ok(()));
         }
 
-        // `left` is the call's remaining time. Like a read, the check leaves half of the request timeout for another member.
+        // Like a read, the check leaves half of the request timeout for another member.
         let limit = left.min(self.shared.options.request_timeout / 2);
         let check = Box::pin(async {
             let _checking = server.checking.lock().await;
             if server.is_member() {
                 return Ok(());
             }
+            // A channel may reconnect to another server, so the result holds only for the current socket.
             let socket = server.socket();
             self.check_status(connection).await.inspect(|()| server.note_member(socket))
         });
@@ -84,7 +88,8 @@ impl RemoteBackend {
     }
 
     /// # Errors
-    /// `Unavailable` if the response is from another cluster than the expected one.
+    /// `Unavailable` if the response is from another cluster than the expected one. A response with no header, or with cluster id 0, is
+    /// accepted.
     pub(super) fn check_cluster(&self, connection: &MemberConnection, header: &Option<ResponseHeader>) -> Result<()> {
         match (self.expected_cluster(), header) {
             (Some(expected), Some(ResponseHeader { cluster_id, .. })) if ![0, expected].contains(cluster_id) => {

@@ -4,7 +4,8 @@
 /// Maximum length of a name for which a setting is suggested. All settings are much shorter.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The warning for a variable that is not one of `settings`, if it looks like one. The value is left out, because it may be a secret.
+/// The warning for a variable that is not one of `settings`, if its name begins with `KV_` and Kubernetes has not set it. The value is left
+/// out, because it may be a secret.
 pub(super) fn warning<'a>(name: &str, value: &str, settings: impl Iterator<Item = &'a str>) -> Option<String> {
     if !name.starts_with("KV_") || is_service_link(name, value) {
         return None;
@@ -14,7 +15,7 @@ pub(super) fn warning<'a>(name: &str, value: &str, settings: impl Iterator<Item 
 }
 
 /// The warning for a variable that asks for encryption, backups or a login, but has no effect: either it is empty, or only a standalone
-/// member reads it.
+/// member reads it. `is_set` is false for an empty variable.
 pub(super) fn protection_warning(name: &str, is_set: bool) -> Option<String> {
     match name.strip_prefix("ETCD_") {
         None if name == "KV_BACKUP_KEY_FILE" && !is_set => Some(format!("{name} is empty, so it does not encrypt backups")),
@@ -35,7 +36,8 @@ fn is_service_link(name: &str, value: &str) -> bool {
 }
 
 /// The setting that an unknown name probably means. A setting that differs only by a typing error ranks first. Otherwise the setting that
-/// shares the most words with the name wins, and the edit distance breaks ties.
+/// shares the most words with the name wins, and the edit distance breaks ties. `None` if the name is too long, or if no setting is that
+/// close: it must share the name's first word, or two other words.
 pub(super) fn likely_intent<'a>(name: &str, settings: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if name.len() > NAME_BYTES_MAX {
         return None;

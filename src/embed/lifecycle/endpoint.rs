@@ -25,7 +25,7 @@ pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {
     config.listening_ip().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Opens the endpoint. `own_ca` is set if the cluster has its own CA.
+/// Opens the endpoint. `own_ca` is the node's TLS state if the cluster issues its own certificates.
 ///
 /// # Errors
 /// `Io` for the port; `Config` for a certificate file.
@@ -52,6 +52,7 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
     let certificate = server.client_transport_security.cert_file.as_ref();
     let needs_name = certificate.is_some_and(|file| tls::lists_only_localhost(file, address.ip()));
     let host = if needs_name { format!("localhost:{}", address.port()) } else { address.to_string() };
+    // With the cluster's own CA, TLS is optional while the node only prepares for it (`TlsMode::Prepare`).
     let requires_tls = if own_ca.is_some() { config.is_tls() } else { acceptor.is_some() };
 
     let listener = Listener::tcp(address, config.shares_client_port()).await.map_err(|err| err.of_setting("KV_CLIENT_PORT"))?;
@@ -69,7 +70,8 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
 fn security_of_etcd(config: &EmbedConfig, server: &Config) -> Result<TransportSecurity> {
     let Some(own) = &config.etcd_tls.cert else { return Ok(server.client_transport_security.clone()) };
 
-    // etcd's own certificate and its clients' certificates may come from different CAs.
+    // etcd's own certificate and its clients' certificates may come from different CAs. So the CA that verifies etcd can verify callers
+    // only if it has also issued this node's client certificate.
     let issuer = config.etcd_tls.ca.as_ref().filter(|ca| tls::names_issuer(own, ca));
     let ca = config.tls.ca.as_ref().or(issuer).ok_or_else(|| {
         let why = "TLS_ETCD_CLIENT_CERT was not issued by TLS_ETCD_CA, so the local endpoint cannot tell which clients etcd admits";

@@ -1,8 +1,8 @@
 //! Remembers the clients whose promotion has failed, whether the reconciler or an operator requested it.
 //!
-//! Such a client is not tried again for a time that doubles with each failure. After that it is tried again, because its machine may only
-//! have been down. If a client could not even be reached, it gets no backoff. The failure still counts, so clients with fewer failures are
-//! preferred.
+//! Such a client is skipped for a *backoff*, which doubles with each failure. It is then tried again, because its machine may only have
+//! been down. There is no backoff if the client could not be reached, or was never observed as a member. Such a failure still counts, and
+//! clients with fewer failures are preferred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::embed::bootstrap::paxos::NodeId;
 
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// Maximum failed clients remembered. When full, the client whose backoff expires first is evicted, and then counts as new.
+/// Maximum failed clients remembered. Beyond this, the client whose backoff expires first is forgotten, with its failures.
 const FAILED_MAX: usize = 64;
 
 /// How often the promotion of a client has failed, and for how long the client is not tried again.
@@ -26,17 +26,17 @@ pub(super) struct FailureRecord {
 
 #[derive(Default)]
 pub(super) struct FailedPromotions {
-    /// The promoted nodes that do not vote yet or still lack the data, by member id.
+    /// The nodes that were members at the last observation, but did not vote yet or still lacked the data, by member id.
     waiting: BTreeMap<u64, NodeId>,
-    /// The nodes that were promoted since the last observation.
+    /// The nodes that were promoted since the last observation, and should be members at the next.
     expected: Vec<NodeId>,
     /// How often each client has failed in a row, and until when it is not tried again.
     failed: BTreeMap<NodeId, (u32, Instant)>,
 }
 
 impl FailedPromotions {
-    /// Compares the membership with the last observation. A promotion has failed if its member disappears before it is *established*:
-    /// before it votes and has the data. The first backoff is twice `unit`.
+    /// Compares the membership with the last observation. A promotion has failed if its member does not appear, or disappears before it is
+    /// *established*, that is, votes and has the data. An established member's failures are forgotten. The first backoff is twice `unit`.
     pub fn update(&mut self, now: Instant, unit: Duration, servers: &[ObservedServer]) {
         for node in std::mem::take(&mut self.expected) {
             if servers.iter().all(|server| server.node != Some(node)) {

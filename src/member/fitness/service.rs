@@ -1,5 +1,5 @@
-//! Tracks whether this member can serve its clients, by two outcomes: whether it applies the cluster's commits, and whether its requests
-//! to the leader are answered.
+//! Tracks whether this member can serve its clients, by two outcomes: whether it applies the cluster's commits, and whether its requests to
+//! the leader are answered. A commit *waits* from the time that this member learns of it until the member has applied it.
 //!
 //! ```text
 //! commits wait for half a request timeout    lagging: the health check fails
@@ -33,7 +33,7 @@ const STALL_MIN: Duration = Duration::from_secs(2);
 pub(super) struct Service {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
-    /// The newest commit that another member has announced since the term last changed.
+    /// The index of the newest commit that another member has announced since the term last changed.
     announced_commit: AtomicU64,
     state: Mutex<State>,
 }
@@ -49,7 +49,7 @@ struct State {
     committed: u64,
     /// The current leader, while it fails to serve this member.
     failing_leader: Option<u64>,
-    /// The leaders that have recently failed to serve this member.
+    /// The members that have recently failed to serve this member while they led. `condition` reports them to the peers.
     suspects: Suspects,
 }
 
@@ -76,7 +76,8 @@ impl Service {
         (lag.lag() >= self.ctx.request_timeout() / 2).then_some(lag.target())
     }
 
-    /// The fields of this member's `Condition`, its report to its peers, that concern its clients. A `failing_leader` of 0 means none.
+    /// This member's `Condition` (its report to its peers), with only the fields that concern its clients. A `failing_leader` of 0 means
+    /// none.
     pub fn condition(&self) -> Condition {
         let is_lagging = self.overdue_entry().is_some();
         let state = lock(&self.state);
@@ -110,7 +111,8 @@ impl Service {
         let term = leadership.term();
 
         // Collect the conditions that the other voters report. A joining member does not know the voters yet, and presumes that all its
-        // peers vote. Add the leader explicitly, because this member's membership may be too old to list it.
+        // peers vote. Add the leader explicitly, because this member's membership may be too old to list it. A connected peer that has
+        // reported nothing counts as not lagging.
         let links: Vec<_> =
             leadership.presumed_voters().into_iter().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
         let peers: Vec<Condition> =
@@ -148,8 +150,8 @@ impl Service {
         state.committed = committed;
         let activities = if is_leader { [own_log, CallActivity::default()] } else { self.leader.take_activity() };
 
-        // `total` limits the wait even during a large transfer. It is below the request timeout, so that it is reached before the request
-        // gives up.
+        // `stalled` limits a wait without progress, and `total` limits it even during a large transfer. `total` is below the request
+        // timeout, so that the failure is detected before the request gives up.
         let limits =
             WaitLimits { stalled: STALL_MIN.max(STALL_TIMEOUTS * findings.election_timeout), total: ctx.request_timeout() - timeout };
         for (detector, activity) in state.requests.iter_mut().zip(activities) {

@@ -43,9 +43,10 @@ fn commands_of(entry: &RaftEntry) -> &[Command] {
 impl StateMachine {
     /// Takes a committed entry from Raft, and applies it. Adds the operations that have run on this thread to `inline_ops`.
     ///
-    /// The entry is applied only if the state *follows Raft*. It does not while a repair has paused it, which is unrelated to the pauses
-    /// between steps. Nor does it while a repair has left it behind or ahead of Raft. The entry then *passes* without effect for now, and
-    /// the outcomes of its commands are reported as unknown.
+    /// The entry is applied only if the state *follows Raft*. Otherwise the entry *passes*: it has no effect for now, and the outcomes of
+    /// its commands are reported as unknown. The state does not follow Raft while a repair has left it behind or ahead of Raft, or while it
+    /// is *paused* for a repair, which is unrelated to the pauses between steps. Damage also *halts* the state: it is then paused, and
+    /// unusable until it is replaced.
     pub(super) async fn receive(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool, inline_ops: &mut usize) -> Result<Vec<Outcome>> {
         if self.follows_raft() {
             // `applied` is `None` if the entry was not attempted after all.
@@ -68,14 +69,14 @@ impl StateMachine {
             }
         }
 
-        // The state is paused, or damage has just halted it in the middle of this entry. Raft moves on without it, and the entry takes
+        // The state does not follow Raft, or damage has just halted it in the middle of this entry. Raft moves on, and the entry takes
         // effect with the repair.
         self.pass(entry);
         Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
     }
 
-    /// Applies an entry that has passed while the state was paused. Does nothing if the state is *halted* (unusable until it is replaced),
-    /// or if the entry does not directly follow the last applied one.
+    /// Applies an entry that has passed while the state was paused. Does nothing if the state is halted, or if the entry does not directly
+    /// follow the last applied one.
     ///
     /// # Errors
     /// A fault that stops the member.
@@ -124,8 +125,8 @@ impl StateMachine {
         are_few.then_some(fan_out.deliveries)
     }
 
-    /// The thread for long entries, which starts with the first one. They all run on the same thread, because they may take much memory,
-    /// and the allocator keeps freed memory for the thread that has used it. `None` in a simulation, or if the thread cannot be started.
+    /// The thread for long entries, which starts with the first one. Long entries share one thread, because they may take much memory, and
+    /// the allocator keeps freed memory for the thread that has used it. `None` in a simulation, or if the thread cannot be started.
     fn long_entry_thread(&self) -> Option<Arc<JobThread>> {
         let mut thread = lock(&self.long_entry_thread);
         if thread.is_none() && !environment::is_simulated() {
@@ -134,7 +135,7 @@ impl StateMachine {
         thread.clone()
     }
 
-    /// Applies an entry of commands. The caller holds the state.
+    /// Applies a long entry on another thread. The caller holds the state.
     async fn apply_long(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return self.apply_entry(entry, wants_outcomes) };
         // A reader may see the entry's effects before it counts as applied. `expose` makes the read index cover the entry from now on.
@@ -149,7 +150,8 @@ impl StateMachine {
         let apply = move || {
             let pause = || runtime.iter().for_each(wait_for_turn_of);
             let mut ops = 0;
-            // `None` sets no last revision at which to stop. `tally` sums up the entry's work and the size of its responses.
+            // The `None` argument means that there is no revision to stop at. `tally` sums up the entry's work and the size of its
+            // responses.
             machine.apply_commands(proposal.commands(), wants_outcomes, None, |command, tally| {
                 // A long command (`short_ops` is `None`) is handed `pause`, and calls it between its own steps. Short commands get a pause
                 // here, whenever their operations add up to a step.

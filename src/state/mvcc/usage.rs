@@ -8,7 +8,7 @@
 //! - Time is linear in the number of records, and memory is bounded.
 //! - Every reported figure is exact, and counts bytes as the quota does. Only the choice of rows can be approximate.
 //! - The figures describe the store as it was when the scan began. Compacted records do not count, even if they are still being removed.
-//!   The scan pins the history, which makes later compactions wait.
+//!   The scan pins the history, which makes later compactions wait. If one of them cannot wait, the pin is revoked and the scan fails.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ const STEP_BYTES: u64 = 1 << 20;
 
 type SpaceTable = HeavyHitters<Vec<u8>, Row>;
 
-/// The sums for a key or a prefix. Tables hold shortened names, so the whole name is read again for the response: it is the first
-/// `name_len` bytes of the key of the record at `revision`.
+/// The sums for a key or a prefix. Tables hold shortened names, so the response reads the whole name from the history: the record at
+/// `revision` has a key whose first `name_len` bytes are the name.
 #[derive(Clone, Copy, Default)]
 struct Row {
     space: Space,
@@ -78,6 +78,7 @@ pub(crate) struct UsageScan {
 /// The state that each pass starts afresh.
 #[derive(Default)]
 struct Pass {
+    /// The revision at which the next step begins.
     next: Revision,
     total: Space,
     compactable_bytes: u64,
@@ -108,7 +109,7 @@ impl UsageScan {
         self.pin.store().state().compacted > self.pin.at()
     }
 
-    /// Reads the next records. Returns the response after the last step.
+    /// Reads the next records. Returns the response after the last step, and `None` while the caller has to call again.
     ///
     /// # Errors
     /// `Compacted` if the pin was revoked. Also fails if a record cannot be read.
@@ -222,7 +223,8 @@ impl UsageScan {
     }
 }
 
-/// The key of a record, or `None` if the record is dead by now. Reads the whole of a large record only if its key is very long.
+/// The key of a record, or `None` if a compaction has just removed the record. Reads the whole of a large record only if its key is very
+/// long.
 fn key_of(store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -> Result<Option<Bytes>> {
     if let Some(key) = lazy.head()?.as_ref().and_then(leading_key) {
         return Ok(Some(key));

@@ -78,11 +78,12 @@ impl<V: Weighted> Leaf<V> {
     }
 
     /// Inserts an entry into a leaf that has no room for it, by splitting the leaf in two. For a very long key, the leaf may be split in
-    /// three, with the new key alone in the middle leaf. `self` keeps the first part; the other parts are returned in order.
+    /// three, with the new key alone in the middle leaf. `self` keeps the first part; the other parts are returned in order, for the caller
+    /// to link into the chain of leaves.
     pub(super) fn insert_divided(&mut self, i: usize, key: &[u8], value: V) -> Vec<Leaf<V>> {
         // A key at either end of the tree starts a new leaf and leaves the full leaf intact, because further keys will probably arrive in
-        // the same order. A key without the leaf's prefix also gets a leaf of its own, because it would shorten the shared prefix and undo
-        // the memory savings.
+        // the same order. A key that lacks the common prefix of the leaf's keys also gets a leaf of its own: it would shorten that prefix,
+        // which saves memory by being stored only once.
         let is_last_in_tree = i == self.len() && self.next == NONE;
         let is_first_in_tree = i == 0 && self.prev == NONE;
         let gets_own_leaf = is_last_in_tree || is_first_in_tree || self.keys.is_outside(key);

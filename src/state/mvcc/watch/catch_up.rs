@@ -3,8 +3,8 @@
 //! A [`CatchUpStep`] reads a bounded part of the history for those watches of one client stream (a *session*). Watches with the same range
 //! and options form a *group*, and the step returns the events of each group, in one [`Batch`] per revision. It works in three phases:
 //!
-//! - It finds the records, either through the store's index or by scanning the history. The stream's [`Credit`], which limits the cost of
-//!   an index lookup, decides between the two.
+//! - It finds the records, either through the store's index or by scanning the history. The stream's [`Credit`], which is the work that it
+//!   may spend on an index lookup, decides between the two.
 //! - It collects the matching events until a limit is reached. A group gets all events of a revision or none, so it may have to *defer* a
 //!   revision to the next step. A revision that is too large to hold is *omitted*: the session reads it again while sending it.
 //! - It encodes the events, with the previous key-value pairs if the group wants them.
@@ -125,7 +125,7 @@ pub(super) struct GroupHistory<T> {
     /// The lowest revision that any of the group's watches reads next.
     pub(super) from: i64,
     pub(super) batches: Vec<T>,
-    /// The first revision that is deferred to the next step.
+    /// The first revision that is left to the next step, if this group has stopped before the step did.
     pub(super) cut: Option<i64>,
 }
 
@@ -168,11 +168,11 @@ impl CatchUpStep {
         // The size and the number of the events that are collected, for all groups together.
         let mut event_bytes = 0;
         let mut events = 0;
-        // The main revision that is being visited, and whether a limit has ended the step after it.
+        // The main revision that is being visited, and whether a limit has ended the whole step after it. A `cut` ends only one group.
         let mut last = from - 1;
         let mut is_cut = false;
-        // The groups that have collected events of the current revision. The first of them never defers the revision, so that each step
-        // makes progress: it either collects the whole revision, or omits it.
+        // The groups that have collected events of the current revision, in the order in which they began. The first of them never defers
+        // the revision, so that each step makes progress: it either collects the whole revision, or omits it.
         let mut served: Vec<usize> = Vec::new();
         // By group: a revision that is too large to collect, and the number of its events. The session sends it as a `LargeRevision`.
         let mut omitted: BTreeMap<usize, (i64, usize)> = BTreeMap::new();
@@ -214,17 +214,17 @@ impl CatchUpStep {
                 if main < *from || !watches_behind.options[group].0.passes(lazy.tombstone) {
                     continue;
                 }
-                // With a `cut`, the group collects nothing more in this step. If it has omitted this revision, count the revision's
-                // remaining events, which the session will read again.
+                // With a `cut`, the group collects nothing more in this step. If the group has omitted this revision (`large`), count the
+                // revision's remaining events, which the session will read again.
                 if cut.is_some() {
                     omitted.entry(group).and_modify(|(large, count)| *count += usize::from(*large == main));
                     continue;
                 }
 
                 // A group gets all of a revision or none of it. So once the step is full, there are two cases. If this group has no event
-                // of the revision yet, it defers the revision to the next step. Otherwise, the later half of `served` defer the revision,
-                // which frees room for the earlier half. Deferring all groups but one would be slower: the revision would take one step for
-                // each group.
+                // of the revision yet (`!is_served`), it defers the revision to the next step. Otherwise, the later half of `served` defer
+                // the revision, which frees room for the earlier half. Deferring all groups but one would be slower: the revision would
+                // take one step for each group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
                 let is_full = events >= limits.catch_up_events || event_bytes >= limits.queue_bytes;
                 if is_full && !served.is_empty() {
@@ -266,8 +266,8 @@ impl CatchUpStep {
                 }
 
                 // If the revision fills the step for this group alone, omit it: drop its events, which are read again while they are sent.
-                // `defer` removes the collected events, and sets the group's `cut` so that the next step would repeat this revision. The
-                // `cut` is then moved, so that the next step begins after it.
+                // `defer` removes the collected events, but also sets the group's `cut` to this revision. Move the `cut` past the revision,
+                // so that the next step does not repeat it.
                 if omits_large_revisions && served == [group] && event_bytes + events * EVENT_BYTES > limits.queue_bytes {
                     let dropped = group_history.defer(main);
                     event_bytes -= dropped.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
@@ -284,7 +284,8 @@ impl CatchUpStep {
             None => history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut visit)?,
         }
 
-        // Find the revision that the step has reached, and update the credit. A scan earns credit for each record that no watch needed.
+        // Find the revision that the step has reached, and update the credit. Catching up resets the credit. Until then, a lookup earns the
+        // records that it has skipped, and a scan the records that no watch needed.
         let position = if is_cut { last } else { listed.as_ref().map_or(upto, |listed| listed.upto) };
         let reached_newest = position == upto;
         if reached_newest {
@@ -318,13 +319,14 @@ impl CatchUpStep {
                 bytes += batch.memory_bytes();
                 // `measure` is the encoded size with previous pairs, and `cost` approximates the size without them.
                 let body_bytes = if prev_kv { batch.measure(&store, &allowance)? } else { batch.cost };
-                // An encoding with previous pairs is not built beyond `ENCODED_BYTES_MAX`. A session that can send a `LargeRevision` then
-                // needs no memory for it. Any other session copies the previous pairs, however large they are, so their memory is reserved.
+                // Reserve memory for the encoding, with one exception. An encoding with previous pairs that exceeds `ENCODED_BYTES_MAX` is
+                // not built, and needs no memory if the session can send it as a `LargeRevision`. Any other session copies the previous
+                // pairs, however large they are.
                 let is_held = !omits_large_revisions || !prev_kv || body_bytes <= ENCODED_BYTES_MAX;
                 bytes += if is_held { body_bytes } else { 0 };
                 ticket.grow_to(bytes)?;
 
-                // Both calls cache the encoding in the batch.
+                // Build the encoding, which the batch caches.
                 if prev_kv {
                     batch.prepare(&store, &allowance)?;
                 } else {
@@ -363,7 +365,7 @@ pub(crate) struct PendingStep {
     /// The step may wait for a thread until the store reaches this revision. After that it is overdue, because its watches would fall
     /// further behind.
     pub due_revision: i64,
-    /// The events of the session's last step. Freeing them takes as long as sending them, so they are freed on the thread that runs the
+    /// The events of the session's last step. Freeing them takes as long as sending them, so they are freed on the thread that runs this
     /// step.
     pub(super) delivered_events: Vec<GroupHistory<Arc<Batch>>>,
 }
