@@ -171,11 +171,11 @@ pub struct Config {
     pub(crate) has_arbiter: bool,
     /// Whether `initial-cluster-state` is `auto`, so that the member joins again by itself once it has no usable data.
     pub(crate) is_auto: bool,
-    /// Reject membership changes that could lose the quorum.
+    /// Reject membership changes that could lose the quorum. Default: true.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners in the cluster. Default: 1.
     pub max_learners: usize,
-    /// Run a pre-vote round before an election, so that a member that rejoins does not disrupt the leader.
+    /// Run a pre-vote round before an election, so that a member that rejoins does not disrupt the leader. Default: true.
     pub pre_vote: bool,
 
     /// Milliseconds between heartbeats of the leader. Default: 100.
@@ -263,9 +263,9 @@ pub struct Config {
 
     /// A function that runs at the start of each of the member's threads. Only a program can set it. Default: none.
     pub thread_hook: Option<ThreadHook>,
-    /// The number of threads that serve clients. With 1, the member's own thread serves clients and also runs Raft. A larger value starts
-    /// that many threads in addition to the member's own. With 0, the number is [based on the CPU count](Config::threads()). Not an etcd
-    /// setting. Default: 1 in this struct, and 0 for the command line.
+    /// The number of threads that serve clients. With 1, the member's own thread, which runs Raft, also serves the clients. A larger value
+    /// starts that many threads in addition to the member's own. With 0, the number is [based on the CPU count](Config::threads()). Not an
+    /// etcd setting. Default: 1 in this struct, and 0 for the command line.
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
@@ -274,11 +274,11 @@ pub struct Config {
     /// them. Not an etcd setting. Default: none, and each buffer has a fixed limit.
     pub memory_limit: Option<usize>,
     /// The memory at which the process would be killed, in bytes. The member raises the NOSPACE alarm before keys, revisions and leases
-    /// grow that far. This setting requires [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit; without
-    /// one, the member only warns.
+    /// fill that memory. This setting requires [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit;
+    /// without such a limit, the member only warns.
     pub memory_ceiling: Option<usize>,
-    /// Maximum number of connections on all ports together, and at least 64. Peers and health checks keep a share that clients cannot take.
-    /// Not an etcd setting. Default: see [`Config::max_connections()`].
+    /// Maximum number of connections on all ports together; must be at least 64. Peers and health checks keep a share that clients cannot
+    /// take. Not an etcd setting. Default: see [`Config::max_connections()`].
     pub max_connections: Option<usize>,
     /// The limits and counters for memory and connections, if they are shared, as they are by all ports of an embedded node.
     pub(crate) shared_budget: Option<Budget>,
@@ -392,8 +392,8 @@ pub enum AutoCompaction {
 }
 
 impl Config {
-    // The keywords are conversions: `into` accepts anything that converts to the type, `some` also wraps it in `Some`, `given` only wraps
-    // it, and `each` converts the items of an iterator.
+    // Each line defines a builder method for one field. The keyword before the type is a conversion: `into` accepts anything that converts
+    // to the type, `some` also wraps it in `Some`, `given` only wraps it, and `each` converts the items of an iterator.
     crate::util::setters::setters! {
         with_name(name: into String);
         with_data_dir(data_dir: some PathBuf);
@@ -474,8 +474,8 @@ impl Config {
         })
     }
 
-    /// The number of threads that serve clients. Unless configured, this is the number of CPUs that the cgroup quota and CPU set allow,
-    /// minus one CPU for Raft and the disk writers.
+    /// The number of threads that serve clients. If the field `threads` is 0, this is the number of CPUs that the cgroup quota and CPU set
+    /// allow, minus one CPU for Raft and the disk writers, but at least 1 and at most [`THREADS_MAX`].
     pub fn threads(&self) -> usize {
         let allowed = || std::thread::available_parallelism().map_or(1, usize::from);
         if self.threads == 0 { (allowed() - 1).clamp(1, THREADS_MAX) } else { self.threads }
@@ -536,7 +536,8 @@ impl Config {
         self.advertise_client_urls.iter().enumerate().map(with_port).collect()
     }
 
-    /// The address from which to connect to other members, if it is configured.
+    /// The address from which to connect to other members. `None` unless `set_member_local_addr` is set and an advertised peer URL has a
+    /// suitable IP address.
     pub(crate) fn member_address(&self) -> Option<IpAddr> {
         if !self.set_member_local_addr {
             return None;

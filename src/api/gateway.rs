@@ -28,9 +28,9 @@
 //!   ([`requests`]).
 //! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
 //!   blocking thread, so they do not delay other work.
-//! - A call is cancelled when its client disconnects. Over HTTP/1, a disconnect looks the same as a client that has only closed its sending
-//!   side. There, only [open-ended](Route::is_open_ended) calls, such as a watch or a lock, are cancelled at that point. Other calls are
-//!   still answered, unless the transport finds that the client has gone.
+//! - A call is cancelled when its client disconnects. Over HTTP/1, however, the end of the input may also mean that the client has only
+//!   closed its sending side. So the end of the input cancels only [open-ended](Route::is_open_ended) calls, such as a watch or a lock.
+//!   Other calls are still answered, unless the transport finds that the client has gone.
 //!
 //! # Caveats
 //! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the JSON is truncated and
@@ -94,18 +94,20 @@ const JSON_EXPANSION: usize = 2;
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
-/// A message up to this size may always be collected in memory, if its [`Framing`] needs it as one part.
+/// The largest message that is always collected in memory when its [`Framing`] asks for that. Each framing has its own rule for larger
+/// ones.
 const JOINED_BYTES_MAX: usize = 16 << 20;
 
-/// How a large message is divided into the parts of a response body. A *part* is one chunk of HTTP/1.1, or one message of a WebSocket. A
-/// message is *large* if it exceeds [`PIECE_BYTES`], and is then printed in *pieces* of that size.
+/// How a large message is sent. A message is *large* if it exceeds [`PIECE_BYTES`], and is then printed in *pieces* of that size. A
+/// response body is sent in *parts*: chunks of HTTP/1.1, or messages of a WebSocket. The framing maps the pieces to parts.
 ///
 /// The WebSocket code selects its framing by adding this value to the request's extensions.
 #[derive(Clone, Copy)]
 enum Framing {
-    /// Each piece is sent as soon as it is printed.
+    /// Each piece is a part, and is sent as soon as it is printed.
     Pieces,
-    /// The message is one part, unless its JSON might take more than half of the memory pool for clients.
+    /// The message is one part. It falls back to `Pieces` if it exceeds [`JOINED_BYTES_MAX`], and its JSON might take more than half of the
+    /// memory pool for clients.
     Chunks,
     /// The message is one part. A message beyond [`JOINED_BYTES_MAX`] is rejected.
     WebSocket,
@@ -201,7 +203,8 @@ impl Gateway {
         let mut requests = Requests::new(body, self.limit, usage);
         let path = route.grpc_path();
         if route.takes_stream() {
-            // `send` is the request stream of the gRPC call, and `pipe` has the counters of its in-process connection.
+            // The closure below sends the requests: `send` is the request stream of the gRPC call, and `pipe` has the counters of its
+            // in-process connection.
             let route = route.clone();
             let permits = self.permits.clone();
             return Call::start(&self.server, usage, &path, metadata, |send, pipe| forward(permits, route, requests, pipe, send)).await;
@@ -210,7 +213,8 @@ impl Gateway {
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
         let may_idle = false;
         let json = requests.next(may_idle).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-        // HTTP/1 cannot reuse a connection with an unread body. The body of a WebSocket, in contrast, lasts until the socket closes.
+        // Discard the rest only for HTTP/1, which `EndOfInput` identifies, because it cannot reuse a connection with an unread body. The
+        // body of a WebSocket, in contrast, lasts until the socket closes.
         if head.extensions.get::<EndOfInput>().is_some() {
             requests.discard_rest().await;
         }
@@ -307,8 +311,8 @@ impl Printing {
                 Framing::Pieces => {}
             }
         }
-        // Send the piece as a part of its own. It counts against the connection's memory until it is sent, unless it is small and the
-        // socket is writable.
+        // Send a small message, or the next piece of a large one, as a part of its own. It counts against the connection's memory until it
+        // is sent, unless it is small and the socket is writable.
         Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into()).into()))
     }
 
@@ -333,7 +337,7 @@ impl Printing {
         Ok(chunk)
     }
 
-    /// Prints a small message, or the next piece of a large one.
+    /// Prints a small message, or the next piece of a large one. Returns `None` once the call has succeeded.
     async fn next_piece(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let is_beginning = self.large.is_none();
         if is_beginning && let Some(len) = self.call.peek_large().await? {

@@ -2,8 +2,9 @@
 //! listing needs the head of every backup, and an old store has thousands.
 //!
 //! # Invariants
-//! - Backups are immutable, so an intact head is read only once. The exception is that each new reader of a bucket checks the newest backup
-//!   of each timeline again. An unreadable head is retried by each listing.
+//! - Backups are immutable, so an intact head is read only once, unless it is evicted. Each listing retries the heads that were unreadable
+//!   or incomplete.
+//! - The clients of a bucket share one cache. Each new client evicts the head of each timeline's newest backup.
 //! - The cache holds only the backups of the last listing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +46,7 @@ impl Heads {
             }
 
             let Some(head) = read_head(backup)? else { return Ok(backup.clone()) };
+            // A head without its lineage is incomplete: the backup is damaged right after its header. Such a head is not cached.
             if head.lineage.is_some() {
                 lock(&self.0).insert(key(backup), head.clone());
             }
@@ -52,7 +54,8 @@ impl Heads {
         })
     }
 
-    /// Evicts the last backup of each timeline. A restore would begin there, so a new reader has to see whether it is still readable.
+    /// Evicts the head of each timeline's newest backup. A restore would begin with that backup, so the next listing has to check that it
+    /// is still readable.
     #[cfg(feature = "object-store")]
     pub fn evict_newest(&self) {
         let mut heads = lock(&self.0);

@@ -1,8 +1,8 @@
-//! Supervises the backups of a member or a node, and keeps their part of its health up to date.
+//! Supervises the backups of a standalone member or an embedded node, and reports their state in its health.
 //!
 //! The supervisor runs up to three jobs side by side:
-//! - It learns the content of the backup store, in the way that the process's [`ListingMode`] says. From each listing, it updates the time
-//!   of the newest backup and the warnings about the store.
+//! - It gets listings of the backup store; the [`ListingMode`] determines how and when. From each listing, it updates the time of the
+//!   newest backup and the warnings about the store.
 //! - With continuous backups, it runs the *shipper*, which uploads the log.
 //! - If the members share the store, it [compares](super::agreement) their backup settings, which are meant to be the same.
 //!
@@ -63,7 +63,8 @@ pub(super) enum Subject {
 enum ListingMode<'a> {
     /// A client node, with continuous backups, leaves the store to the servers.
     Never,
-    /// A member with continuous backups uses the listings of its shipper, as long as it is the member that makes the backups.
+    /// With continuous backups, a standalone member or a server node uses its shipper's listings while it is responsible for the store,
+    /// which in a cluster is the leader's job.
     ByShipper(&'a Shipper),
     /// Without continuous backups, a standalone member lists the store when it becomes responsible for it, and after each backup.
     /// It also lists periodically while the store has a problem, or is a directory without backups.
@@ -77,7 +78,7 @@ enum ListingMode<'a> {
 struct LastListing {
     /// The number of backups that this process had attempted by then.
     attempts: u64,
-    /// When the store is listed again, even without another attempt.
+    /// When the store is listed again, even without another attempt. With `None`, only an attempt outdates the listing.
     expires: Option<Instant>,
 }
 
@@ -166,8 +167,8 @@ impl Supervisor {
                     let is_empty = self.list().await;
                     self.expect_schedule();
 
-                    // An embedded node lists the store again at its interval. A standalone member lists it again only while the store is
-                    // empty or has a problem.
+                    // An embedded node lists the store again at its interval. A standalone member lists it again only while the store is a
+                    // directory without backups, or has a problem.
                     let delay = match mode {
                         ListingMode::Periodic(interval) => Some(interval),
                         _ if is_empty && !BackupLocation::is_object_store(&self.maker.config.dir) => Some(EMPTY_INTERVAL),
@@ -250,8 +251,8 @@ impl Supervisor {
             Subject::Node(node, _) => node.cluster.and_then(|cluster| newest(stored, cluster, None, now)),
         });
 
-        // A stored attempt was made by another process if it is later than this process's own last attempt, or if this process has made
-        // none (`None` compares below every time).
+        // Tell the `Expectation` of another process's attempt, which shows that the store is shared. The stored attempt is another's if it
+        // is later than this process's own last attempt, or if this process has made none (`None` compares below every time).
         let own = self.maker.activity().last_try.as_ref().map(|last| last.at);
         if let (Some(expectation), Some(last)) = (self.subject.expectation(), last_try)
             && Some(last.at) > own
@@ -280,15 +281,16 @@ impl Supervisor {
         self.counters.backups.set_problem(StoreProblem::Stranded, warning);
     }
 
-    /// Returns a stranded backup, if there is one. It is from the timeline that reaches the highest revision, and is the backup with the
-    /// highest revision in that timeline.
+    /// Returns a stranded backup, if there is one. Of several, picks the timeline that reaches the highest revision, and then its backup
+    /// with the highest revision.
     fn stranded<'a>(&self, catalog: &'a Catalog) -> Option<&'a BackupInfo> {
         let stored = &catalog.backups;
         // The last revision that the store has of a backup's timeline, counting the shipped log.
         let end_of = |backup: &BackupInfo| catalog.logs.get(&backup.point().key()).map_or(0, |log| log.end().1).max(backup.revision);
         // A backup has no cluster id if its header cannot be read.
         let readable = stored.iter().filter(|backup| backup.cluster_id.is_some());
-        // The backups of other clusters, and the time at which this cluster started.
+        // The backups of other clusters, and the time at which this cluster started. Returns early unless this cluster is known to have
+        // started empty.
         let (others, since_ms): (Vec<&BackupInfo>, u64) = match &self.subject {
             Subject::Node(node, _) => {
                 let origin = (node.origin)().filter(|origin| !origin.is_restored)?;
@@ -297,8 +299,8 @@ impl Supervisor {
             // A timeline with a parent began with that parent's data, so the cluster did not start empty.
             Subject::Member(member) if member.timeline().parent.is_some() => return None,
             // Standalone members do not record when their cluster was created, and an empty start repeats the cluster id. So the first
-            // backup of the current timeline stands in for the start. Another timeline counts only if it reaches a higher revision than
-            // that backup, which shows that this cluster lacks its writes.
+            // backup of the current timeline stands in for the start or, if there is none, the present state does. Another timeline counts
+            // only if it reaches a higher revision than that, which shows that this cluster lacks its writes.
             Subject::Member(member) => {
                 let timeline = Some(member.timeline().id);
                 let first = stored.iter().find(|backup| backup.timeline == timeline);

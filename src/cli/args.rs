@@ -22,6 +22,8 @@ pub(super) enum Matched {
     Command(ArgMatches),
 }
 
+/// Parses `args` for `command`. A request for help is not an error.
+///
 /// # Errors
 /// `Config` for an unknown command or flag, and for a missing or surplus argument.
 pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matched> {
@@ -36,7 +38,8 @@ pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matche
     }
 }
 
-/// Rewrites `-flag` as `--flag`, which clap would read as a series of short flags. A value is left alone even if it looks like a flag.
+/// Rewrites `-flag` as `--flag`, because clap would read `-flag` as a series of short flags. A value is left alone even if it looks like a
+/// flag.
 fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
     let mut args = args.iter().cloned();
     let mut rewritten = Vec::new();
@@ -57,8 +60,8 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
             Some("help") => "--help".into(),
             _ => format!("--{flag}"),
         });
-        // If the flag requires a value, copy the next argument unchanged. Such flags are recognized by `allow_hyphen_values`, which is set
-        // for them and for no others.
+        // If the flag requires a value, copy the next argument unchanged; `flag=value` matches no name here. `allow_hyphen_values`
+        // identifies such flags, because it is set for them and for no others.
         if command.get_arguments().any(|known| known.get_long() == Some(flag) && known.is_allow_hyphen_values_set()) {
             rewritten.extend(args.next());
         }
@@ -105,7 +108,7 @@ pub(super) fn values<'a>(matches: &'a ArgMatches, name: &str) -> impl Iterator<I
     matches.try_get_many::<String>(name).ok().flatten().into_iter().flatten().map(String::as_str)
 }
 
-/// The value of a required operand.
+/// The value of a required operand. clap has already checked that it is present.
 pub(super) fn required<T: for<'a> From<&'a str>>(matches: &ArgMatches, name: &str) -> T {
     values(matches, name).next().unwrap_or_default().into()
 }

@@ -1,11 +1,11 @@
-//! Decides where a command looks for its cluster; [`ctl`](crate::ctl) then connects to it. The first of these applies:
+//! Decides where a command looks for its cluster; [`ctl`](crate::ctl) then connects to it. The sources, in order of precedence:
 //!
 //! 1. `--endpoints`, or `ETCDCTL_ENDPOINTS` unless `--data-dir` is given.
 //! 2. The nodes of the embedded mode, if `--data-dir` or one of [`NODE_VARIABLES`] is set.
 //! 3. The member at `localhost:2379`.
 //!
-//! If 1 and 2 both apply, and an `https` endpoint has no CA file to be verified with, the command connects to the endpoints with the nodes'
-//! credentials.
+//! Sources 1 and 2 are combined if both are set, and verifying an `https` endpoint needs a CA file that is not given. The command then
+//! connects to the endpoints, but with the nodes' credentials.
 //!
 //! Each flag takes precedence over etcdctl's variable of the same name.
 
@@ -52,8 +52,9 @@ pub enum ClusterSource {
 /// of [`ClusterSource`].
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AccessFlags {
-    /// A name, or `name:password`. Both fields are empty unless their flag is given.
+    /// A name, or `name:password`; empty without `--user`.
     pub(crate) user: String,
+    /// Empty without `--password`.
     pub(crate) password: String,
     pub(crate) skips_verification: bool,
     /// Whether endpoints without a scheme use TLS, even without TLS files.
@@ -131,8 +132,8 @@ fn parse_source(matches: &ArgMatches, env: &Env, access: Option<&AccessFlags>) -
     let file = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
     let tls = TlsFiles { ca: file(tls.ca, "ETCDCTL_CACERT"), cert: file(tls.cert, "ETCDCTL_CERT"), key: file(tls.key, "ETCDCTL_KEY") };
 
-    // As in etcdctl, an address without a scheme uses TLS if there are TLS files, or with --insecure-transport=false. In `--endpoints` this
-    // holds only for commands with the access flags; for the others such an address is always `http`.
+    // As in etcdctl, an address without a scheme uses TLS if there are TLS files, or with --insecure-transport=false. The exception is
+    // `--endpoints` of a command without the access flags, where such an address is always `http`.
     let is_tls = !tls.is_empty() || access.is_some_and(|access| access.is_secure);
     let urls_of = |list: &str, is_tls| list.split(',').map(|text| parse_endpoint(text, is_tls)).collect::<Result<Vec<Url>, String>>();
     let mut endpoints = Vec::new();
@@ -145,7 +146,8 @@ fn parse_source(matches: &ArgMatches, env: &Env, access: Option<&AccessFlags>) -
         endpoints = urls_of(&list, is_tls).map_err(|why| invalid("ETCDCTL_ENDPOINTS", &list, &why))?;
     }
 
-    // Use the nodes if there is no endpoint, or if an https endpoint cannot be verified without the nodes' own credentials.
+    // If nodes are configured, use them if there is no endpoint, or if an https endpoint cannot be verified without the nodes' own
+    // credentials.
     let has_nodes = data_dir.is_some() || NODE_VARIABLES.into_iter().any(|name| variable(name).is_some());
     let lacks_ca = tls.ca.is_none() && !access.is_some_and(|access| access.skips_verification) && endpoints.iter().any(Url::is_tls);
     if has_nodes && (endpoints.is_empty() || lacks_ca) {

@@ -1,4 +1,7 @@
-//! The status of members and of the cluster, its alarms, and the upkeep of the storage.
+//! The client's calls for the status of members and of the cluster, for alarms, and for the upkeep of the storage.
+//!
+//! The `last_*` methods make no request. They ask the member in this process if there is one, even while it is unhealthy and calls bypass
+//! it. If that member is gone, `inspect` falls back to its last known values.
 
 use super::Client;
 use super::backend::Target;
@@ -57,8 +60,8 @@ impl Client {
         self.backend.member_status().await
     }
 
-    /// Returns this member's current alarms without making a request. A remote client returns the last result of
-    /// [`alarm_list`](Self::alarm_list), or an empty list before the first such call.
+    /// Returns the alarms that the in-process member currently knows of, without making a request. A remote client returns the last result
+    /// of [`alarm_list`](Self::alarm_list), or an empty list before the first such call.
     pub fn last_alarms(&self) -> Vec<AlarmMember> {
         match self.backend.nearest() {
             Target::InProcess(local) => local.inspect(|api| api.member.machine.alarms(), |last| last.alarms.clone()),
@@ -66,8 +69,8 @@ impl Client {
         }
     }
 
-    /// Returns the cluster's members as this member currently knows them, without making a request. A remote client returns the last result
-    /// of [`member_list`](Self::member_list), or an empty list before the first such call.
+    /// Returns the cluster's members as the in-process member currently knows them, without making a request. A remote client returns the
+    /// last result of [`member_list`](Self::member_list), or an empty list before the first such call.
     pub fn last_members(&self) -> Vec<Member> {
         match self.backend.nearest() {
             Target::InProcess(local) => local.inspect(Api::members, |last| last.members.clone()),
@@ -75,7 +78,7 @@ impl Client {
         }
     }
 
-    /// Returns this member's status without making a request. A remote client returns the last result of
+    /// Returns the in-process member's status without making a request. A remote client returns the last result of
     /// [`member_status`](Self::member_status), or an empty status before the first such call.
     pub fn last_status(&self) -> StatusResponse {
         match self.backend.nearest() {
@@ -93,9 +96,9 @@ impl Client {
         }
     }
 
-    /// The CRC-32C of the history up to a revision (0: the current one), as in etcd's HashKV. `hash` covers the revisions after
-    /// `compact_revision` (-1: from the first on) up to `hash_revision`. Members for which all three fields are equal have the same
-    /// history.
+    /// The CRC-32C of the history up to a revision (0: the current one), as in etcd's HashKV. In the response, `hash` covers the revisions
+    /// after `compact_revision` (-1: from the first on) up to `hash_revision`. Members whose responses agree in these three fields have the
+    /// same history.
     ///
     /// # Errors
     /// `Compacted` and `FutureRevision` as [`Error::Apply`](crate::Error::Apply).

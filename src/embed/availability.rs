@@ -1,4 +1,4 @@
-//! Whether metadata can be written and read: a single signal, derived from many probes, that does not flap.
+//! Whether the store can be written and read from this node: a single signal, derived from many probes, that does not flap.
 //!
 //! Twice a second the node performs a linearizable read, which needs a quorum like a write but changes nothing, and checks the alarms. A
 //! concurrent serializable read shows whether data can be read without a quorum. A probe is *good* if a write would have succeeded, a
@@ -196,8 +196,8 @@ impl Tracker {
         }
     }
 
-    /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`, which also holds in two cases where a
-    /// write may succeed:
+    /// Whether no write can succeed, so that clients need not try. `ReadOnly` alone does not imply that, because a write may still succeed
+    /// in two cases:
     /// - The store is full, but still accepts deletes.
     /// - The store answers again, but does not count as [recovered](RECOVERED) yet.
     ///
@@ -206,11 +206,13 @@ impl Tracker {
         self.access == Access::ReadOnly && self.since_certain >= OUTAGE_TIMEOUT
     }
 
-    /// Whether linearizable reads need not be tried: the store is read-only, and the last probe found no quorum.
+    /// Whether linearizable reads need not be tried: the store is read-only, and the last probe got no definite answer, as happens without
+    /// a quorum.
     pub fn is_unreadable(&self) -> bool {
         self.access == Access::ReadOnly && self.has_failed
     }
 
+    /// Advances the time, and applies the outcome of a probe. From `Starting`, a single good probe leads to `ReadWrite`.
     pub fn probed(&mut self, now: Duration, probe: Probe) {
         self.advance(now);
         self.has_failed = matches!(probe, Probe::Bad(_));

@@ -1,7 +1,8 @@
 //! Delays commit notices while entries follow each other closely.
 //!
 //! openraft announces each commit by sending a *notice*: an append without entries, which costs the receiver two wake-ups and a reply.
-//! Every append carries the commit index, so under steady load the next append makes the notice redundant.
+//! Every append carries the commit index, so under steady load the next append makes the notice redundant. Once the writes are steady (see
+//! `STEADY_NOTICES`), each notice is therefore held back for `DELAY`, and dropped if another request follows in that time.
 //!
 //! ```text
 //! isolated writes:   entry 1, notice 1 ............. entry 2, notice 2
@@ -60,11 +61,12 @@ pub(super) fn coalesce(requests: impl Stream<Item = Request> + Unpin) -> impl St
             if steady < STEADY_NOTICES {
                 return Poll::Ready(Some(request));
             }
+            // This notice replaces any held one, but does not restart the timer.
             held = Some(request);
             timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
         }
 
-        // No entries have followed in time, so the writes are no longer steady.
+        // If the timer has expired, no entries have followed in time. Release the notice; the writes are no longer steady.
         if timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             timer = None;
             steady = 0;

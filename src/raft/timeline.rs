@@ -11,16 +11,17 @@
 //! ```
 //!
 //! In the diagram, `r900` is revision 900, and "force" is `--force-new-cluster`. The id is a random number. A [member](crate::member)
-//! *names* the timeline by committing that id through the log. The timeline is named only when its id is first needed. So members that are
-//! restored separately need not agree on an id.
+//! *names* the timeline by committing that id through the log. This happens only when the id is first needed, so members that are restored
+//! separately need not agree on one.
 //!
-//! A timeline also records:
+//! A *point* (`TimelinePoint`) is a position on a timeline: a revision and its log index. A timeline also records:
 //!
 //! - its `parent`: the point of the earlier timeline at which it began;
-//! - its `predecessors`: for each earlier timeline, the last point that this one contains or replaces;
+//! - its `predecessors`: for each earlier timeline, the last point whose data this one contains, or was chosen to replace;
 //! - its [`forks`]: the same ancestry in more detail. A *fork* is the record of one earlier timeline: how much of it this one contains, and
 //!   which of its later writes an operator has agreed to lose (the fork's `consent`);
-//! - the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy of its cluster.
+//! - the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a *copy*: a restored cluster that
+//!   replaces no other.
 //!
 //! # Invariants
 //! - The first id that is committed (the timeline's *name*) stays until a new timeline begins.
@@ -29,7 +30,8 @@
 //!   its peers.
 //!
 //! # Caveats
-//! - Copies of a data directory share one timeline even after they have diverged, until continuous backups detect the divergence.
+//! - Clusters that run from duplicates of a data directory share one timeline even after they have diverged, until continuous backups
+//!   detect the divergence.
 
 use std::collections::BTreeMap;
 
@@ -102,8 +104,8 @@ impl TimelinePoint {
 }
 
 impl Timeline {
-    /// A new timeline that continues this one from the point `fork`. It also takes the place of other timelines, each up to its point in
-    /// `replaced`.
+    /// A new timeline that continues this one from `fork`, which here is the point of branching, not a `Fork` record. It also takes the
+    /// place of other timelines, each up to its point in `replaced`.
     pub(crate) fn fork(&self, fork: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
         let predecessors = merged([&[fork], replaced, &self.predecessors].concat());
         // Members that are restored separately must get equal parents, so drop the time: it comes from the backup's file name, which may
@@ -119,9 +121,9 @@ impl Timeline {
         Timeline { id, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations, ..self.clone() }
     }
 
-    /// Records that another copy of the parent timeline has diverged from this one at an unknown point. The parent's predecessor and fork
-    /// are reset to position 0, so that none of the parent's writes counts as contained in this timeline. The field `parent` is left
-    /// unchanged, because members of earlier releases compare it.
+    /// Records that the parent timeline has other writes elsewhere, which diverge from this cluster's at an unknown point. The parent's
+    /// entries in `predecessors` and `forks` are reset to position 0, so that none of the parent's writes counts as contained in this
+    /// timeline. The field `parent` is left unchanged, because members of earlier releases compare it.
     fn contradict_parent(&mut self) {
         let Some(parent) = self.parent else { return };
         for point in self.predecessors.iter_mut().filter(|point| point.key() == parent.key()) {
@@ -132,7 +134,8 @@ impl Timeline {
         }
     }
 
-    /// Applies a change in the entry at `index` of `term`, at which the store has `revision`. Returns the metadata to store, if any.
+    /// Applies a change from the log entry with this `term` and `index`. `revision` is the store's revision at that entry. Returns the
+    /// metadata to store, or `None` if the change is ignored.
     pub(super) fn apply(&mut self, change: &TimelineChange, revision: i64, term: u64, index: u64) -> Option<StoredChange> {
         *self = match change.change.as_ref()? {
             // `named` is the whole timeline with its new id, as the proposing member saw it. The first such command wins.
@@ -169,8 +172,8 @@ impl Timeline {
                     *parent = Fork { timeline: self.id, revision: point.revision, ..*parent };
                 }
             }
-            // The other two cases add a fork from the current timeline, unless that timeline has no id. It then has no backups, and could
-            // not be told apart from the new timeline, which has no id either.
+            // The other two cases add a fork from the current timeline, unless that timeline has no id. Without an id it has no backups,
+            // and could not be told apart from the new timeline, which has no id either.
             _ if self.id == 0 => {}
             Branching::Contradicted | Branching::Kept => forks.insert(0, Fork::at(point, term, Consent::None)),
         }

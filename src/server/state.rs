@@ -1,6 +1,8 @@
 //! Opens a member's state on disk, and checks that it matches the log.
 //!
-//! The log is purged only up to the durable state. So the state reaches at least the start of the log, and never goes beyond its end:
+//! The log is purged only up to the durable state. So the state reaches at least the start of the log. It goes beyond the log's end only
+//! after a crash during the installation of a snapshot, and opening then finishes that installation. In all other cases, the state must lie
+//! within the log's range:
 //!
 //! ```text
 //! log     |  purged   | 301 302 303 ... 310 |
@@ -9,8 +11,8 @@
 //!
 //! # Invariants
 //! - If opening fails partway, the state is closed again.
-//! - An error says whether the state or the log is damaged. A lost state is fetched from another member (see
-//!   [`damaged_state`](super::damaged_state)), but a lost log cannot be replaced.
+//! - An error says whether the state or the log is damaged. A damaged state is fetched from another member (see
+//!   [`damaged_state`](super::damaged_state)), but a damaged log cannot be replaced.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,6 +61,7 @@ pub(super) struct StateOpener<'a> {
     pub config: &'a Config,
     /// Whether the member is the server of an embedded node.
     pub is_embedded: bool,
+    /// The state's directory.
     pub state: PathBuf,
     pub wal: &'a Wal,
     pub history: HistoryOptions,
@@ -85,7 +88,7 @@ impl OpenError {
 }
 
 impl StateOpener<'_> {
-    /// Opens the state on disk, or creates an empty one.
+    /// Opens the state on disk, or creates an empty one. Unlike [`open`](Self::open), it does not compare the state with the log.
     ///
     /// # Errors
     /// `Corrupt`, `Format` or `Io` from the storage. Anything that was opened is closed again.
@@ -138,8 +141,8 @@ pub(crate) fn load_state_machine(
     Ok(Arc::new(machine))
 }
 
-/// Checks that state and log match, and then [makes the log writable](Wal::accept) and finishes an interrupted installation of a snapshot.
-/// If they do not match, the log is unchanged.
+/// Checks that state and log match, and then [makes the log writable](Wal::accept). An interrupted installation of a snapshot counts as a
+/// match, and is finished here. After a mismatch, the log is unchanged.
 pub(crate) async fn check_log_matches(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
     let interrupted = interrupted_install(machine, &wal.log_state());
     if interrupted.is_none() {

@@ -1,5 +1,5 @@
 //! Tracks the open gRPC streams of a test server's clients, so that an injected fault can end them. Each keep-alive stream also gets a
-//! *tap*, which records the leases that it renews, and can send it a response when one of them ends.
+//! *tap*, which records the leases that the stream renews. When one of those leases ends, the tap can inject a response into the stream.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
@@ -28,7 +28,7 @@ struct OpenStream {
     end: oneshot::Sender<Error>,
 }
 
-/// The leases that one stream renews.
+/// The tap of one keep-alive stream, with the leases that the stream renews.
 #[derive(Debug, Default)]
 struct KeepAlives {
     member: usize,
@@ -48,7 +48,7 @@ impl Streams {
         Box::pin(async move {
             match ended.await {
                 Ok(error) => error,
-                // The controls were dropped, so no fault will end the stream.
+                // The test server's controls, which own these `Streams`, were dropped, so no fault will end the stream.
                 Err(_) => std::future::pending().await,
             }
         })
@@ -70,7 +70,7 @@ impl Streams {
         tap
     }
 
-    /// The leases that an open stream has renewed at a member that `can_renew`.
+    /// The leases that were renewed on a stream that is still open. Only the streams at members for which `can_renew` is true count.
     pub fn kept_alive(&self, can_renew: impl Fn(usize) -> bool) -> BTreeSet<i64> {
         let taps = self.keep_alives.iter().filter_map(Weak::upgrade).filter(|tap| can_renew(tap.member));
         taps.flat_map(|tap| lock(&tap.leases).clone()).collect()

@@ -1,7 +1,8 @@
 //! The threads that serve connections.
 //!
-//! A connection stays on one thread for its whole life: TLS, decoding, reads, encoding and watch event delivery all run there. Reads share
-//! the store's lock with the member's own thread, which runs Raft, applies the log, and receives writes in batches.
+//! A connection stays on one thread for its whole life: TLS, decoding, reads, encoding and watch event delivery all run there. Writes are
+//! passed in batches to the member's *own thread*, which runs Raft and applies the log. Reads need only the store's lock, which they share
+//! with that thread.
 //!
 //! ```text
 //! one thread:   listener --accept--> the member's own thread
@@ -43,7 +44,8 @@ pub(crate) struct ConnectionThread {
 }
 
 impl ConnectionThreads {
-    /// Starts `threads` threads, or none if `threads` is at most 1, in which case the calling thread serves all connections.
+    /// Starts `threads` threads in addition to the member's own. If `threads` is at most 1, starts none, and the member's own thread serves
+    /// all connections.
     ///
     /// # Errors
     /// `Io`, if a thread cannot be started.
@@ -53,7 +55,8 @@ impl ConnectionThreads {
         Ok(ConnectionThreads { own: ConnectionCount::default(), others })
     }
 
-    /// Picks the runtime for the next connection (`None` for the calling thread), and returns a guard that counts the connection.
+    /// Picks the runtime for the next connection (`None` for the member's own thread, which is the caller), and returns a guard that counts
+    /// the connection.
     pub(super) fn next(&self) -> (Option<&Handle>, ConnectionCount) {
         match self.others.iter().min_by_key(|thread| Arc::strong_count(&thread.count)) {
             Some(idlest) if Arc::strong_count(&self.own) > 1 => (Some(&idlest.runtime), idlest.count.clone()),
@@ -68,6 +71,8 @@ impl ConnectionThread {
         &self.runtime
     }
 
+    /// Starts a thread that runs its own runtime until it is dropped.
+    ///
     /// # Errors
     /// `Io`.
     pub fn start(name: &str) -> Result<ConnectionThread> {

@@ -24,8 +24,9 @@ use crate::storage::files::write_whole;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::shortage::if_usable;
 
-/// The file in a member's directory that records the backup directory in which the member has seen the shipped log. If the backup directory
-/// is missing after a restart, its share is probably not mounted. The member must then not create the directory on the local disk.
+/// A file in the member's directory. It records the path of the backup directory, once the member has seen the shipped log there. If a
+/// recorded directory is missing after a restart, its share is probably not mounted. The member must then not create the directory on the
+/// local disk.
 const STORE_FILE: &str = "backup-store";
 
 /// The names of the objects that are checked to tell whether the chain still exists.
@@ -51,7 +52,8 @@ pub(super) fn has_used(member: &Member, store: &Path) -> Result<bool> {
 }
 
 impl Shipper {
-    /// Writes the [`STORE_FILE`]. A failure does not stop the backups, which matter most when the member's own disk is full.
+    /// Writes the [`STORE_FILE`], unless it is up to date or the store is an object store. A failure does not stop the backups, which
+    /// matter most when the member's own disk is full.
     pub async fn record_store(&self) {
         let member = self.member.clone();
         let store = self.maker.config.dir.clone();
@@ -75,8 +77,8 @@ impl Shipper {
         }
     }
 
-    /// Checks that the store still has the objects of [`ChainEnds`]. Returns false only if this call has found one of them missing, and has
-    /// recorded the loss. So the result is true if the shipper has no chain at present.
+    /// Checks that the store still has the objects of [`ChainEnds`]. If one is missing, records the loss and returns false. Returns true
+    /// otherwise, even if there is no chain to check, or the chain was lost or replaced during the check.
     pub(super) async fn check_chain(&self) -> Result<bool> {
         let Some(ChainEnds { base, last, checked }) = self.state().chain.clone() else { return Ok(true) };
         let mut names: Vec<String> = [Some(base.clone()), checked, last.clone()].into_iter().flatten().collect();
@@ -106,8 +108,8 @@ impl Shipper {
         self.member.counters().backups.set_problem(StoreProblem::ChainLost, None);
     }
 
-    /// Records that the object at the path `missing` is gone or damaged. No write is reported as saved until the shipper, which now reads
-    /// the store again, has found the chain or has begun another.
+    /// Records that the object at the path `missing` is gone or damaged. The shipper then reads the store again. No write is reported as
+    /// saved until it has found the chain or has begun another.
     pub(super) fn lose_chain(&self, missing: &str) {
         environment::count("lost chains");
         self.state().chain = None;
@@ -126,8 +128,8 @@ impl Shipper {
         self.state().chain.as_ref().map(|ends| ends.base.clone())
     }
 
-    /// Sets whether the chain is *disputed*: at least half of the servers lack its base or its key, so after the loss of this server they
-    /// might be unable to restore it. No revision is then reported as saved.
+    /// Sets whether the chain is *disputed*: at least half of the servers lack its base backup or its encryption key, so after the loss of
+    /// this server they might be unable to restore it. No revision is then reported as saved.
     pub fn set_disputed(&self, is_disputed: bool) {
         self.state().is_disputed = is_disputed;
         self.report_saved();

@@ -4,7 +4,7 @@
 //! keys in that order. A console line has the same parts, separated by tabs. Only the binary installs this subscriber; a program that
 //! embeds the library has its own subscriber.
 //!
-//! A server's log comes with a panic hook, and optionally exports spans. A command that ends by itself, unlike a server, gets a [simpler
+//! A server's log comes with a panic hook, and optionally exports spans. A one-off command instead gets a [simpler
 //! subscriber](install_for_command), which only prints warnings and errors; the invariants below do not apply to that subscriber.
 //!
 //! # Invariants
@@ -44,7 +44,7 @@ mod rotation;
 use output::Output;
 use rotation::RotatingFile;
 
-/// How long a flush may delay an ordinary exit. It gives up sooner on a stalled output.
+/// How long a flush may delay an ordinary exit. The flush gives up sooner on a stalled output.
 const EXIT_FLUSH_LIMIT: Duration = Duration::from_secs(10);
 /// How long a flush may delay a panic or a forced exit.
 const URGENT_FLUSH_LIMIT: Duration = Duration::from_millis(500);
@@ -79,7 +79,7 @@ fn flush(limit: Duration) {
 /// Installs a panic hook that flushes the log, because a panic may abort the process.
 ///
 /// If standard error is an output of the log, the panic message goes through that output's queue. The default hook would block on a full
-/// pipe, and so hang the panicking thread. That thread might otherwise have continued, because some panics, such as sled's, are caught.
+/// pipe, and so hang a thread that could have continued: some panics, such as sled's, are caught.
 fn handle_panics(stderr: Option<Output>) {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -155,13 +155,14 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
     })
 }
 
-/// Installs the subscriber of a command that ends by itself: the library's warnings and errors go to standard error, as plain sentences.
+/// Installs the subscriber of a one-off command: the library's warnings and errors go to standard error, as plain sentences.
 pub fn install_for_command() {
     // This fails only if a subscriber is already installed.
     let _ = of_command().try_init();
 }
 
-/// Runs `parse` with the subscriber of [`install_for_command`]. The global subscriber depends on the arguments, so none is installed yet.
+/// Runs `parse` with the subscriber of [`install_for_command`]. The global subscriber cannot be installed yet, because it depends on the
+/// parsed arguments.
 pub fn while_parsing<T>(parse: impl FnOnce() -> T) -> T {
     tracing::subscriber::with_default(of_command(), parse)
 }

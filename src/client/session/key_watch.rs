@@ -3,8 +3,8 @@
 //!
 //! The wait is a loop: read the key, then watch it from the revision of that read.
 //! - If the watch ends without a change, the loop starts again after a delay.
-//! - If the watch stays open but is cut off from the store, `poll_while` reads the key every 2 s. When it sees a change, the loop starts
-//!   again, and its read confirms the change.
+//! - If the watch stays open but is *cut off*, because its stream to the store keeps failing, `poll_while` reads the key every 2 s. When
+//!   polling sees a change, the loop starts again, and the loop's own read confirms the change.
 //!
 //! The loop also remembers the key's newest revision. If a later read returns an older one, the store may have been restored from a backup.
 
@@ -19,16 +19,16 @@ use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 
-/// Maximum retries of a read that the store refuses (about 1 s), and of one that a load balancer refuses (about 20 s). After them the wait
-/// fails, because the state of the key is unknown.
+/// Maximum consecutive retries of a refused read: about 1 s for an error of the store (`Error::Apply`), and about 20 s for any other
+/// refusal (`Error::Refused`), such as a load balancer's. After these retries the wait fails, because the state of the key is unknown.
 const STORE_REFUSALS_MAX: u32 = 5;
 const BALANCER_REFUSALS_MAX: u32 = 30;
 
-/// How often a key is read while its watch has no stream.
+/// How often a key is read while its watch is cut off.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// Returns when a key was deleted, or no longer satisfies a condition.
+    /// Waits while `key` exists and satisfies `condition`.
     ///
     /// # Errors
     /// `SessionLost`; the error of a read that keeps being refused.
@@ -42,8 +42,8 @@ impl Session {
                 Ok(response) => {
                     refusals = 0;
                     let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
-                    // The key is older than a version that was already seen, which suggests a restore. `check_rollback` confirms that, and
-                    // the session is then lost.
+                    // A version older than one already seen suggests a restore, but may also come from a proxy's cache. `check_rollback`
+                    // reads the key again, and ends the session if it is still older.
                     if kv.mod_revision < written {
                         self.audit().check_rollback(key, written).await;
                     }
@@ -68,8 +68,8 @@ impl Session {
         }
     }
 
-    /// Polls a key whenever the client's watches have no stream. Returns once the key is deleted or fails the condition. The caller keeps
-    /// its watch meanwhile, because the watch may reveal a restore when it resumes.
+    /// Polls a key whenever the client's watches are cut off. Returns once the key is deleted or fails the condition. The caller keeps its
+    /// watch meanwhile, because the watch may reveal a restore when it resumes.
     async fn poll_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) {
         let client = self.client();
         while client.sleep(POLL_INTERVAL).await.is_ok() {

@@ -1,4 +1,5 @@
-//! The bootstrap consensus: single-decree Paxos over the entries of the JOIN list. Pure logic, without a clock, a socket or a disk.
+//! The bootstrap consensus: single-decree Paxos among the nodes at the *entries* (addresses) of the JOIN list. Pure logic, without a clock,
+//! a socket or a disk.
 //!
 //! [`PaxosNode`] is one node's part in the consensus: proposer, acceptor and learner in one. Its driver passes it events
 //! ([`handle_request`], [`handle_response`], [`tick`]), and it returns [`Effect`]s, which the driver carries out in order. The contract:
@@ -15,7 +16,7 @@
 //! The value decided is a [`Decision`]: a cluster id, and the *founders*, which are the cluster's first servers. The acceptors are the
 //! nodes that answer at the addresses of the JOIN list; any of them may propose. A node is *unbound* until it belongs to a cluster, and
 //! *bound* from then on. A bound node answers every bootstrap request with its cluster, and takes no part in bootstrapping another cluster,
-//! because joining takes precedence.
+//! because joining takes precedence. An unbound node is *ready* if it has recently answered with the same JOIN list and number of servers.
 //!
 //! ```text
 //! a: Prepare(ballot)          ->  b, c: Promise, with what each has accepted before
@@ -63,13 +64,14 @@ pub use self::types::{
     PromotionGrant, Refusal, Role, Unbound, quorum,
 };
 
-/// Ticks between `Hello` messages to every listed node. The unanswered messages of a proposal are resent at the same interval.
+/// Ticks (of about 100 ms) between `Hello` messages to every listed node. The unanswered messages of a proposal are resent at the same
+/// interval.
 pub const HELLO_TICKS: u64 = 2;
 
 /// Ticks after which a node that does not answer no longer counts as ready.
 pub const FRESH_TICKS: u64 = 15;
 
-/// Timeouts are multiplied by the list's [stretch](PaxosNode::stretch): its number of entries divided by this, rounded up.
+/// The [stretch](PaxosNode::stretch), by which timeouts are multiplied, is the list's length divided by this number, rounded up.
 const ENTRIES_PER_STEP: usize = 8;
 
 /// An action for the driver to execute. See the [module docs](self) for the contract.
@@ -171,7 +173,8 @@ impl PaxosNode {
             quiet_until: 0,
             serves,
         };
-        // If the node had found nodes of several clusters, reload that conflict, for the entries that are still configured.
+        // Before this start, the node may have found several clusters. Reload that conflict, but only for the entries of `join`, the
+        // configured list.
         node.restore_clusters(&join);
         node
     }
@@ -212,8 +215,8 @@ impl PaxosNode {
         (0..self.list.entries.len()).map(status).collect()
     }
 
-    /// How many nodes must be ready before any node proposes: a quorum, or for an open list all entries except the optional ones, such as a
-    /// further address of this node. It is never less than the number of servers.
+    /// How many nodes must be ready before any node proposes: a quorum, or for an open list all entries except the *optional* ones, which
+    /// are further addresses of a machine that answers at another entry. The result is never less than the number of servers.
     pub fn needed(&self) -> usize {
         let required = || (0..self.list.entries.len()).filter(|at| !self.is_optional(*at)).count();
         self.open.as_ref().map_or(self.list.quorum, |_| required()).max(self.list.servers)
@@ -336,8 +339,9 @@ impl PaxosNode {
         if self.may_bootstrap() {
             effects.extend(self.tick_proposer());
         } else {
-            // Usually a cluster exists, and joining takes precedence. Join only once all entries have answered or timed out, because one of
-            // them may belong to a second cluster. If no cluster is known, there is nothing to join.
+            // Usually a cluster is known, and joining takes precedence. Join only once all entries have answered or timed out, because one
+            // of them may belong to a second cluster. If instead the policy rules out a bootstrap, `join_only_cluster` finds nothing to
+            // join.
             self.ready_since = None;
             if self.have_all_answered() {
                 effects.extend(self.join_only_cluster());
@@ -347,8 +351,8 @@ impl PaxosNode {
     }
 
     /// Handles a view of a cluster (its decision and its current servers) from one of its nodes. An unbound node joins that cluster. A
-    /// bound node reports a conflict if the view is of another cluster. Otherwise it stores the view if that lists any servers and is newer
-    /// than its own, which means that it has a higher log index (`as_of`).
+    /// removed node ignores the view. A bound node reports a conflict if the view is of another cluster. It stores a view of its own
+    /// cluster if that view lists any servers, and has a higher log index (`as_of`) than the stored one.
     pub fn learn(&mut self, known: ClusterView) -> Vec<Effect> {
         match &mut self.state {
             NodeState::Unbound(_) => self.bind(known),

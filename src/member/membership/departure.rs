@@ -1,7 +1,8 @@
 //! Lets a member that is up leave the cluster without failing a call.
 //!
 //! A removed member gets no further entries, so the calls that it has accepted would end with an unknown outcome. Removing the leader would
-//! also force an election. So before the entry that removes a member:
+//! also force an election. So one of two steps precedes the entry that removes a member. A *notice* is the leader's request that announces
+//! the removal.
 //!
 //! ```text
 //! the leader leaves    it hands over to a voter that stays, and the new leader makes the change
@@ -28,14 +29,16 @@ impl ClusterMembership {
         self.ctx.admission.is_leaving()
     }
 
-    /// As the leader, prepares the voters that `next` lacks for their removal. Returns false if another member leads now.
+    /// As the leader, prepares the removal of the voters that are not in `next`. Returns whether this member is to go on with the change:
+    /// false only if it is leaving itself and no longer leads. After a failed handover it still leads, and so removes itself.
     pub(super) async fn prepare_departures(&self, next: &Membership) -> bool {
         let limit = self.ctx.options.election_timeout;
         let current = self.latest();
         let leaving: Vec<u64> = current.voter_ids().filter(|id| next.get_node(id).is_none()).collect();
 
         if leaving.contains(&self.ctx.id()) {
-            // Prefer a voter of the old set to one that this same change has just promoted.
+            // Prefer an old voter to one that this same change has just promoted. The first set of a joint configuration has the old
+            // voters.
             let is_new = |id: &u64| current.get_joint_config().first().is_some_and(|voters| !voters.contains(id));
             let is_able = |id: &u64| self.fitness.problem_of(*id).is_none() && self.transfer.check_transferee(*id).is_ok();
             let hand_over = async {

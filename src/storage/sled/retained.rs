@@ -1,8 +1,8 @@
-//! A backup copy of a *generation* (the directory of one sled database), retained until the generation is known to be intact.
+//! A safety copy of a *generation* (the directory of one sled database), retained until the generation is known to be intact.
 //!
 //! sled keeps its data in a log, the file `db`. It modifies the files that it opens, and overwrites whatever follows the point that it
-//! considers the end of that log; see [`log_check`](super::log_check). A directory whose log is suspect is therefore copied before it is
-//! opened. The copy is removed once the state is verified. If the state is rejected, the copy replaces the directory, so a failed start
+//! considers the end of that log; see [`log_check`](super::log_check). A directory whose log may be damaged is therefore copied before it
+//! is opened. The copy is removed once the state is verified. If the state is rejected, the copy replaces the directory, so a failed start
 //! leaves the files unchanged for a retry, another release, or a manual repair.
 //!
 //! ```text
@@ -21,8 +21,8 @@ use crate::error::{Error, Result};
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
 /// The largest log that is copied merely because it has an *ambiguous end*: its last bytes may be either harmless old content or a damaged
-/// message, which is the case on most starts. A copy takes time and space, so a larger log is copied only if it is *suspect*: it definitely
-/// differs from what sled wrote.
+/// message, which is the case on most starts. A copy takes time and space, so a larger log is copied only if it lacks its
+/// [summary](super::summary), or is *suspect*: it has definitely changed since sled wrote it.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A copy of the directory `path`, stored next to it.
@@ -32,7 +32,8 @@ pub(super) struct RetainedCopy {
 }
 
 impl RetainedCopy {
-    /// Copies a generation if its log may be damaged, or if it may be opened without the [summary](super::summary) that it needs.
+    /// Copies a generation if its log may be damaged, or if it may be opened without the [summary](super::summary) of its pages, in which
+    /// case sled might erase the log. Returns `None` if no copy is needed, or if the disk has no room for a merely precautionary one.
     ///
     /// # Errors
     /// `Io`.

@@ -1,10 +1,12 @@
-//! The rewrite: reclaims all space that deleted values still take. It first empties the value files that hold too much of such *waste*.
-//! Then it copies sled's entries to a new database, the next *generation*. Large values that sled still holds are moved to the value files
-//! on the way.
+//! The rewrite: reclaims all space that deleted values still take. Such space is *waste*.
 //!
-//! The entries are copied in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the new
-//! database, the *copy*, but only for keys below the cursor. The remaining keys are copied later, with whatever values they have by then.
-//! So at any time the copy holds exactly the live keys below the cursor:
+//! 1. The value files that hold too much waste are emptied.
+//! 2. sled's entries are copied to a new database, the *copy*. Large values that sled still holds move to the value files instead.
+//! 3. The copy replaces the live database, as its next *generation*.
+//!
+//! The entries are copied in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the copy, but
+//! only for keys below the *cursor*, the next key to copy. The remaining keys are copied later, with whatever values they have by then. So
+//! at any time the copy holds exactly the live keys below the cursor:
 //!
 //! ```text
 //! live a=1 b=1 c=1 d=1   copied: a b | cursor: c      batch: put a=2, delete b, put c=2, delete d
@@ -107,7 +109,7 @@ impl Sled {
     /// Frees a part of the replaced generation, if there is one. Returns whether any of that generation is left.
     fn shrink_retired(&self, max_bytes: usize) -> bool {
         let bytes = freed_bytes(max_bytes);
-        // `is_needed` means that the disk is nearly full. Then skip the gradual shrinking, and remove everything at once.
+        // If the disk is so full that the generation's space `is_needed`, skip the gradual shrinking, and remove everything at once.
         let Some(more) = self.read().retired.as_ref().map(|retired| !retired.is_needed() && retired.shrink(bytes)) else { return false };
         if !more {
             self.remove_retired();
@@ -115,7 +117,7 @@ impl Sled {
         more
     }
 
-    /// Removes all that is left of the replaced generation.
+    /// Removes the rest of the replaced generation.
     fn remove_retired(&self) {
         let retired = self.write().retired.take();
         if let Some(retired) = retired {
@@ -131,8 +133,8 @@ impl Sled {
                 None => return self.switch().map(|()| self.shrink_retired(max_bytes)),
                 Some(bytes) => copied += bytes,
             }
-            // Keep at most one chunk in flight, because sled holds unwritten data in memory. Sync immediately, because the Raft log's next
-            // sync must wait for all earlier writes to the device.
+            // Sync after each chunk, so that unsynced data cannot pile up. sled holds such data in memory, and the Raft log's next sync
+            // must wait for all earlier writes to the device.
             if let Some(rewrite) = &self.read().rewrite {
                 rewrite.to.sync()?;
             }
@@ -184,8 +186,8 @@ impl Sled {
             live.check()?;
             rewrite.to.sync()?;
             let mut current = lock(&self.shared.current);
-            // `current` is the id of the store that `CURRENT` names, and only that store may write the file. It is another id if a snapshot
-            // has replaced this store, and `None` if the file's content is in doubt.
+            // `current` is the id of the `Sled` instance that owns `CURRENT`; no other may write the file. It is another id if a snapshot
+            // has replaced this instance, and `None` if the file's content is in doubt.
             if *current != Some(self.id) {
                 return Err(Error::Stopped);
             }
@@ -229,8 +231,8 @@ impl Sled {
         }
     }
 
-    /// Removes the incomplete copy, or what is left of the replaced generation. The live generation is not affected. If a rewrite was in
-    /// progress, its next step returns `cause`.
+    /// Removes the incomplete copy, or the rest of the replaced generation. The live generation is not affected. If a rewrite was in
+    /// progress, its next step fails with `cause`, if one is given.
     pub(super) fn abort_rewrite(&self, cause: Option<Error>) {
         let mut state = self.write();
         let rewrite = state.rewrite.take();

@@ -1,4 +1,5 @@
-//! A log in memory, for the test server. Unlike the simulated disk, it has no faults and keeps only the bytes that were written.
+//! A log in memory, for the test server. Unlike the disk of the simulation tests, it injects no faults, and keeps only the bytes that were
+//! written.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,7 +29,7 @@ struct Content {
 }
 
 impl MemoryDisk {
-    /// Like [`Wal::read`].
+    /// Like [`Wal::read`], for the log on this disk. Returns only the log, without the report of its recovery.
     pub fn read(self: &Arc<Self>) -> Result<Wal> {
         Ok(Wal::read_on(self.clone(), WalOptions { segment_bytes: SEGMENT_BYTES, fsync: false, ..WalOptions::default() })?.0)
     }

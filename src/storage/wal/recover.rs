@@ -5,14 +5,15 @@
 //! | segment | one file of the log |
 //! | frame | one durable write to a segment; it holds several *records* |
 //! | checkpoint | a segment's first record: the log's state up to there |
-//! | mark | follows the last frame, and states that this frame is durable |
+//! | mark | a trailer after the last frame, which states that the frame is durable |
 //! | torn write | a last frame that a crash left incomplete |
 //! | spare | an unused file that is kept for reuse |
 //! | salt | a random value that is new for each use of a file, and invalidates the file's old content |
 //!
 //! [`load`] is read-only, and is also used by offline tools. [`Repair::apply`] then removes a torn write, rewrites the last frame and its
 //! mark, syncs, and turns files without frames into spares. Nothing is modified until everything is verified. A caller can run further
-//! checks between the two steps: an apparent torn write may really be a damaged frame, with entries that other members still hold.
+//! checks between `load` and the repair, because an apparent torn write may really be a damaged frame, with entries that other members
+//! still hold.
 
 use super::disk::Disk;
 use super::frame::{FrameBuilder, LogRecord, SEGMENT_HEADER_LEN, ScannedRecord, SegmentHeader, SegmentScan, SegmentTail, decode_segment};
@@ -50,7 +51,7 @@ impl Replay {
         if is_first != matches!(scanned.record, LogRecord::Checkpoint { .. }) {
             return Err("a segment must begin with a checkpoint, and must not contain a second checkpoint".into());
         }
-        // A truncation makes `last` the log's last entry, so `last` must not lie beyond the current end.
+        // A truncation makes `last` the log's last entry, so `last` must not lie beyond the current last entry.
         if let LogRecord::Truncate { last } = scanned.record
             && last.is_some_and(|last| last.index >= self.log.next())
             && last != self.log.last
@@ -112,7 +113,7 @@ impl Replay {
         if log.is_empty() || (locations.first() <= log.first && locations.next() == log.next()) {
             return Ok(());
         }
-        // The missing entries are those before the first location. `missing` is the index just after them.
+        // The missing entries are those before the first location. Despite its name, `missing` is the index just after them.
         let missing = locations.first().min(log.next());
         Err(format!("entries {} to {} are missing; they were not purged", log.first, missing.saturating_sub(1)))
     }
@@ -133,10 +134,11 @@ pub(super) struct Repair {
     end: Option<LogEnd>,
     /// Where a torn write begins, if the log ends in one.
     pub torn: Option<(PathBuf, u64)>,
-    /// Prepared segments that were not used yet.
+    /// Segments without a complete frame: they were prepared but not used yet, or hold only a torn write.
     unused: Vec<Segment>,
-    /// The names of spare files to reuse, and of files whose preparation was interrupted.
+    /// The names of the spare files.
     spares: Vec<String>,
+    /// The names of files whose preparation was interrupted.
     unfinished: Vec<String>,
 }
 
@@ -160,8 +162,8 @@ pub(crate) fn is_segment_name(name: &str) -> bool {
     sequence_of(name).is_some()
 }
 
-/// Reads and verifies a directory without modifying it. Caches up to `cache_bytes` of the newest entries. After an error, `loaded` holds
-/// everything before the corruption.
+/// Reads and verifies a directory without modifying it. `writable` only opens the files for later writes. Caches up to `cache_bytes` of the
+/// newest entries. After an error, `loaded` holds everything before the corruption.
 pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: &mut LoadedLog) -> Result<()> {
     let LoadedLog { replay, segments, repair } = loaded;
     replay.cache = EntryCache::new(cache_bytes);
@@ -227,7 +229,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         })?;
 
         // Only the log's last write can be torn. It lies after the last frame, in the same segment or at the start of the next one.
-        // - If this segment has frames, no earlier segment ends in a torn write, so only this segment's tail counts.
+        // - If this segment has frames, an earlier segment's tail was not the last write, so only this segment's tail counts.
         // - If it has no frames, keep the torn write that was found earlier, unless this segment has one itself.
         let torn = (scan.tail == SegmentTail::Torn).then(|| (disk.path(&name), scan.end));
         if scan.frames > 0 || torn.is_some() {

@@ -78,7 +78,7 @@ impl Drop for Transfer {
 /// The metrics of one other member.
 #[derive(Debug)]
 pub struct PeerMetrics {
-    /// Bytes of messages sent to and received from the member, both requests and responses.
+    /// Bytes of the requests and responses sent to the member. `received_bytes` counts the other direction.
     pub sent_bytes: Counter,
     #[allow(missing_docs)]
     pub received_bytes: Counter,
@@ -137,8 +137,8 @@ impl PeerMetrics {
 
     /// Records that the member has acknowledged a snapshot's chunk, or is installing a snapshot.
     pub fn record_snapshot_step(&self) {
-        /// Once this many transfers to the member have failed, steps no longer count as progress. Each new transfer starts from the first
-        /// chunk, so transfers that keep failing would otherwise look like progress for ever.
+        /// Once this many transfers to the member have failed in total, steps no longer count as progress. Each new transfer starts from
+        /// the first chunk, so transfers that keep failing would otherwise look like progress for ever.
         const FAILURES_MAX: u64 = 3;
         if self.sent_snapshots.failures.get() < FAILURES_MAX {
             self.snapshot_steps.inc();

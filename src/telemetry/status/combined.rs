@@ -1,5 +1,5 @@
 //! Combines the published statuses (`/status.json`) of several members or nodes into one list of problems, and one *verdict*: a summary in
-//! a few words.
+//! a few words, unrelated to the verdict between two clusters that meet.
 //!
 //! One status is chosen as the *basis*. The status of a node that can write is preferred, because a node that is cut off sees only a part
 //! of its cluster. Problems that only other nodes report, such as a stale mirror, are added to those of the basis.
@@ -64,8 +64,8 @@ impl Published {
     }
 
     /// Orders statuses by how much their nodes know of the cluster; the highest becomes the basis. An earlier criterion outweighs all later
-    /// ones. A server that was removed or replaced (`leaving`) ranks lowest. The leader ranks above other servers, because only it knows
-    /// why a scheduled backup has failed.
+    /// ones. In order, a node ranks higher if it was not removed or replaced (`leaving`), can write, is a server, leads, and gets answers
+    /// from more servers. Leading counts because only the leader knows why a scheduled backup has failed.
     fn rank(&self) -> impl Ord + use<> {
         (!self.has_problem("leaving"), self.refusal.is_none(), self.is_server, self.leads, self.answering)
     }
@@ -103,9 +103,10 @@ impl Combined {
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
         let has_server_problem = basis.problems.iter().any(Problem::is_about_server);
         for other in others {
-            // For a node of another cluster, report only the mismatch. That node's remedies could do harm: a former member would advise
-            // forcing yet another cluster. The exception is a node that has abandoned its restored cluster because the old cluster still
-            // runs. Its remedy is right, so its problems are merged below like those of any other node.
+            // For a node of another cluster, report the mismatch instead of the node's problems, whose remedies could do harm: a former
+            // member would advise forcing yet another cluster.
+            // The exception is `restore-abandoned`: the node has given up its restored cluster because the old cluster still runs. That
+            // node's remedy is right, so its problems are merged below.
             if let Some(problem) = other.other_cluster(&basis).filter(|_| !other.has_problem("restore-abandoned")) {
                 // Omit the mismatch too if the basis reports a divergence, in which each of two clusters has writes that the other lacks.
                 // The remedy for that needs the servers of both clusters.
@@ -113,9 +114,9 @@ impl Combined {
                 continue;
             }
 
-            // If the basis reports that a server is down, lagging or unfit, and only one of the basis and `other` can write, assume a
-            // partition between these two. The problems of `other` then describe the same outage from its side, and are left out unless
-            // they are local, that is, lie with that node itself.
+            // Assume a partition between the basis and `other` if exactly one of them can write, and the basis reports a server as down,
+            // lagging or unfit. The problems of `other` then describe the same outage from the other side, except for its *local* problems,
+            // which lie with that node itself.
             let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && has_server_problem;
             for mut problem in other.problems {
                 // A new node that has yet to find the cluster is not critical while the cluster accepts writes.

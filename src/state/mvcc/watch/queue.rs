@@ -31,7 +31,7 @@ pub(super) struct SessionQueueState {
     /// Whether the last published revision is a large commit whose events may not all be queued yet. While this is set, the session does
     /// not report progress up to that revision.
     pub awaits_commit: bool,
-    /// Watches that are behind, each with the revision that it reads next.
+    /// Watches that are behind, each with the revision that it reads next from the history.
     pub behind: BTreeMap<i64, i64>,
     pub queued: QueuedSize,
     /// The session's client, for `quorate top`.
@@ -142,8 +142,8 @@ impl SessionQueueState {
 pub(super) struct WatchQueue {
     /// The first watched key, for `quorate top`.
     pub key: Bytes,
-    /// The watch gets no events before this revision. It is the start revision, or the revision at which the watch was last synced, and
-    /// does not advance with each event.
+    /// The lowest revision whose events are queued: the start revision, or the revision at which the watch was last synced. Unlike the
+    /// revision in `behind`, it does not advance as events are delivered.
     pub next: i64,
     pub waiting: Vec<Arc<Batch>>,
     /// The watch's last ticket in [`ReadyWatches`], or 0. Tickets are never reused.
@@ -151,7 +151,9 @@ pub(super) struct WatchQueue {
 }
 
 impl EventQueue {
-    /// Queues events for a watch. Returns the session's waker, which the caller wakes after releasing all locks.
+    /// Queues events for a watch or, if they do not fit, marks the watch as behind. Does nothing if the watch is behind already, or does
+    /// not want their revision. Returns the session's waker if the session has to be woken, which the caller does after releasing all
+    /// locks.
     #[must_use]
     pub fn push(&self, id: i64, batch: &Arc<Batch>) -> Option<Waker> {
         let mut state = lock(&self.state);
@@ -185,8 +187,9 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// Takes the next watch with queued events, and as many of its batches as fit into one response. The size of a batch is its `cost`,
-    /// which does not include the previous values (`prev_kv`) that the response may add.
+    /// Takes the next watch with queued events, and its batches for one response: up to `response_revisions` of them, ending with the one
+    /// that reaches `response_bytes`. The size of a batch is its `cost`, which does not include the previous values (`prev_kv`) that the
+    /// response may add.
     pub fn pop(&self) -> Option<(i64, Vec<Arc<Batch>>)> {
         let mut state = lock(&self.state);
         let state = &mut *state;
