@@ -32,6 +32,7 @@ const COMMON_FLAGS: [(&str, &str); 10] = [
 const HELP_WIDTH: usize = 120;
 
 pub(super) fn tree() -> Command {
+    // Of etcd's flags that quorate does not use, the unsupported ones accept only their default value. The help lists them separately.
     let unsupported = |flag: &&flag::Flag<_>| matches!(flag.effect, FlagEffect::Unsupported(_));
     let unused = format!(
         "Accepted for compatibility with etcd:\n{}\n\nNot supported: only etcd's default value is accepted:\n{}",
@@ -92,7 +93,7 @@ pub(super) fn completions(shell: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
-/// The `--version` output. It starts with the same four lines as etcd's, because scripts parse them.
+/// The `--version` output. Its first four lines have the format of etcd's output, because scripts parse them.
 pub(super) fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

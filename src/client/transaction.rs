@@ -1,7 +1,7 @@
 //! Optimistic transactions that are retried on conflict, and applied at most once.
 //!
 //! The caller's code reads at one revision, and its writes are buffered. The commit is a single Txn. It fails if a key that was read has
-//! changed, or if a key was added under a listed prefix.
+//! changed, or if a key was added under a prefix that the code has listed.
 //!
 //! # Unknown outcomes
 //! If the response to a commit is lost, the written keys cannot reveal the outcome: another client may have written the same values, and
@@ -89,8 +89,9 @@ impl Client {
     /// Runs `body`, and commits its writes atomically, unless a key that it has read has changed meanwhile. In that case `body` runs again,
     /// so it should have no other side effects. Nothing is written if it returns an error.
     ///
-    /// The writes are applied exactly once, even if a response is lost. To ensure that, each commit also writes a key under the prefix
-    /// `quorate-transaction/`. The server's `max-txn-ops` limits a transaction to 127 keys read and 127 keys written by default.
+    /// If the call succeeds, the writes were applied exactly once, even if a response was lost. To ensure that, each commit also writes a
+    /// key under the prefix `quorate-transaction/`. The server's `max-txn-ops` limits a transaction to 127 keys read and 127 keys written
+    /// by default.
     ///
     /// Write `body` as an async closure without `move`. It can borrow variables, such as a lock, but not change them.
     ///
@@ -222,6 +223,7 @@ impl Client {
         }
 
         let id = format!("{:032x}", rand::random::<u128>());
+        // The fence must not have been written after `read_at`.
         let is_unfenced = Compare::mod_revision_is(FENCE, read_at + 1).with_result(CompareResult::Less);
         let marked = TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id));
         let unknown = match self.send_commit(changes, read_at, marked).await {
@@ -263,7 +265,8 @@ impl Client {
         }
     }
 
-    /// Fences off the commit with this id, and returns its revision if it was applied.
+    /// Fences off the commit with this id, and returns its revision if it was applied. `None` means that it was not applied, and never will
+    /// be.
     async fn settle(&self, id: &str, read_at: i64) -> Result<Option<i64>> {
         // The marker is written too, so that the watch in `find_marker` gets an event at which to stop.
         let fence = TxnRequest::new().then(PutRequest::new(FENCE, "")).then(PutRequest::new(MARKER, ""));
@@ -282,8 +285,8 @@ impl Client {
         self.find_marker(id, read_at, fenced_at).await
     }
 
-    /// Returns the revision of a commit that has failed with `NoSpace` but was applied, as etcd does with the write that exceeds its quota.
-    /// That commit is no longer in flight, so it needs no fence.
+    /// Settles a commit that has failed with `NoSpace`, which etcd may have applied anyway. The commit is no longer in flight, so it needs
+    /// no fence. Returns its revision if it was applied, `NoSpace` if it was not, and `OutcomeUnknown` if the search fails.
     async fn settle_without_space(&self, id: &str, read_at: i64) -> Result<i64> {
         let find = async {
             match self.get(MARKER).await?.filter(|marker| marker.mod_revision > read_at) {

@@ -3,9 +3,9 @@
 //! Every node is started with the same `JOIN` list. One, three or five of the listed nodes become the cluster's servers, and all other
 //! nodes become its clients. No node is special, none is chosen in advance, and they may start in any order, be partitioned, and crash.
 //!
-//! The nodes use Paxos to agree on one *decision*: the cluster's id and its initial servers. The *entries* of the list are the acceptors. A
-//! node that *proposes* a decision first needs a quorum of them to *promise* that they will accept no older proposal, and to report any
-//! decision that they have accepted. A decision is final once a quorum has *accepted* it.
+//! The nodes use Paxos to agree on one *decision*: the cluster's id and its initial servers. The acceptors are the *entries* of the list. A
+//! node that *proposes* a decision first needs a *promise* from a quorum of them. With its promise, an acceptor refuses all lower-numbered
+//! proposals, and reports any decision that it has accepted. A decision is final once a quorum has *accepted* it.
 //!
 //! | file | |
 //! |---|---|
@@ -14,8 +14,10 @@
 //! | `records`, `entries` | the DNS records of the names in the list, and the acceptors that follow from them |
 //! | `greetings` | which entries of a long list a waiting node asks, and how often |
 //! | `restoration` | whether the cluster starts empty or from the backup store, and which node restores it |
-//! | `node_dir`, `locked_dir`, `aside`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
-//! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
+//! | `node_dir`, `locked_dir`, `aside` | the node's directory |
+//! | `state_file`, `record_file`, `saver` | the files `kv-state.json` and `cluster-record`, and the thread that writes them |
+//! | `client`, `wire` | requests to other nodes, and their messages |
+//! | `token` | the seal by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
 //!
 //! # Guarantees
@@ -28,10 +30,10 @@
 //! | may lose their disk | 0 | 1 | 2 | 1 | 2 | 1 | 2 |
 //!
 //! To see why, take `n` entries and a quorum of `q`, which is the row "must be up". A decision must have been accepted by a quorum. A node
-//! may propose a different decision only after a second quorum has reported that no decision was made. The two quorums share at least
-//! `2q - n` nodes, and the table allows one disk loss fewer than that. So one of the shared nodes still has its state. That node has either
-//! accepted the first decision and reports it, or has promised not to accept it. Plain majorities may share only one node, so a single
-//! wiped disk could bootstrap a second cluster; the model in `tests/embed/bootstrap.rs` finds that execution.
+//! may propose a different decision only after a second quorum has reported that no decision was made. The two quorums overlap in at least
+//! `2q - n` nodes, and the table lets only `2q - n - 1` nodes lose their disk. So one of the shared nodes still has its state. That node
+//! has either accepted the first decision and reports it, or has promised not to accept it. Plain majorities may share only one node, so a
+//! single wiped disk could bootstrap a second cluster; the model in `tests/embed/bootstrap.rs` finds that execution.
 //!
 //! *A DNS name with several address records* stands for all of those addresses. Nodes may see different records, so the table does not
 //! apply: a bootstrap needs every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters can then form only if two
@@ -47,9 +49,9 @@
 //! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. It thus hears of the cluster before it could
 //! help to bootstrap another. The model in `tests/embed/bootstrap/life.rs` covers growth, replacement, removal and wiped disks.
 //!
-//! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
-//! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be
-//! promoted. A directory without a state file is a new node, even at an old address. It gets a vote only by promotion.
+//! *A node's role*, server or client, is stored along with its cluster. A client may be [promoted](paxos::PromotionGrant), which makes it a
+//! server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be promoted. A
+//! directory without a state file is a new node, even at an old address. Such a node gets a vote in an existing cluster only by promotion.
 //!
 //! # Limitations
 //! - Two different lists may produce two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but

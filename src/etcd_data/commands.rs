@@ -1,8 +1,8 @@
 //! Translates between the requests in etcd's log and quorate's commands, in both directions.
 //!
 //! etcd checks alarms, such as NOSPACE, when it applies an entry, whereas quorate checks them before it proposes one. So etcd's log holds
-//! requests that etcd rejected, but that quorate would apply. The translation tracks the [`Alarms`] along the log, and drops those
-//! requests.
+//! requests that etcd rejected, but that quorate would apply. The translation tracks the [`Alarms`] along the log, and drops the requests
+//! that every etcd release rejects.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -26,8 +26,8 @@ use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
 use crate::raft::apply::FROM_ETCD;
 use crate::state::auth::Caller;
 
-/// Maximum number of comparisons and operations in one Txn, including nested ones. Each can take two bytes in the file and over a hundred
-/// in memory. etcd's default limit is 128 for each list.
+/// Maximum number of comparisons and operations in one Txn, including nested ones. The limit bounds the memory: an item of two bytes in the
+/// file can take over a hundred once it is decoded. etcd's default limit is 128 for each list.
 const TXN_ITEMS_MAX: usize = 1 << 19;
 
 /// The depth at which prost stops decoding.
@@ -38,6 +38,7 @@ const REQUEST_TXN: u32 = 6;
 const OP_TXN: u32 = 4;
 const TXN_COMPARE: u32 = 1;
 
+/// The user who made a request.
 #[derive(Clone, PartialEq, Message)]
 struct Header {
     #[prost(string, tag = "2")]
@@ -216,7 +217,8 @@ fn for_each_message(mut rest: &[u8], visit: &mut dyn FnMut(u32, &[u8]) -> Result
     Ok(())
 }
 
-/// Converts a request to the command that etcd applied. `None` if etcd rejected it because of an alarm, or if it is not imported.
+/// Converts a request to the command that etcd applied, and updates `alarms`. `None` if etcd rejected it because of an alarm, or if it is
+/// not imported.
 fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<Command> {
     let caller = request.header.filter(|header| !header.username.is_empty());
     let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
@@ -259,7 +261,7 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<C
     Some(Command { users: Some(Users::AuthChange(AuthChange { change: Some(change) })), caller, ..Command::default() })
 }
 
-/// Decodes a password hash, which etcd's WAL stores in base64.
+/// Decodes a password hash, which etcd's WAL stores in base64. A malformed hash becomes the empty string.
 fn decode_hash(hash: &str) -> String {
     BASE64_STANDARD.decode(hash).ok().and_then(|hash| String::from_utf8(hash).ok()).unwrap_or_default()
 }

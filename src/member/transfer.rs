@@ -27,18 +27,19 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::stream::Problem;
 use crate::raft::voters::is_voter;
 
-/// The number of consecutive polls for which a verdict must hold before the leader acts. [`Confirmation::poll`] has the exceptions.
+/// The number of consecutive polls with a verdict that are needed before the leader acts. [`Confirmation::poll`] has the exceptions.
 const CONFIRMING_POLLS: u32 = 3;
 
-/// For this many polls after a pause of this process, the followers' silence proves nothing: they were sent no heartbeat to answer, and may
-/// have been paused too. [`POLLS`] polls take one election timeout.
+/// For this many polls after a *pause* of this process, a time in which it did not run, the followers' silence proves nothing: they were
+/// sent no heartbeat to answer, and may have been paused too. [`POLLS`] polls take one election timeout.
 const RESUMING_POLLS: u32 = POLLS;
 
 /// The number of consecutive polls for a [`Reason::FewerReached`] verdict, by which another member reaches more voters than this leader. It
 /// is higher because members notice a failed link at different times.
 const FEWER_REACHED_POLLS: u32 = 2 * POLLS;
 
-/// Counts the consecutive polls with a verdict, so that the leader does not act on a passing state.
+/// Counts the consecutive polls with a verdict, so that the leader does not act on a transient problem. The polls need not have the same
+/// reason; the latest reason decides how many are needed.
 #[derive(Default)]
 struct Confirmation {
     polls: u32,
@@ -183,7 +184,7 @@ impl LeadershipTransfer {
         loop {
             match self.check_transferee(to) {
                 Ok(()) if has_responded() => break,
-                // `check_transferee` returns this error at once for a target that is not ready, so keep waiting.
+                // The target has not responded yet, or is not ready, so keep waiting. Despite its name, the error means "not ready".
                 Ok(()) | Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) => {}
                 Err(err) => return Err(err),
             }
@@ -218,7 +219,8 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Checks that this member leads, and that `to` is this member or can take over now.
+    /// Checks that this member leads, and that `to` is this member or can take over now. For a voter that cannot, the error is
+    /// `TimeoutLeaderTransfer`, without any wait.
     pub(super) fn check_transferee(&self, to: u64) -> Result<()> {
         self.ctx.check_running()?;
         // A leader that has lost its quorum does not count as the leader.

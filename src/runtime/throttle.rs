@@ -1,8 +1,9 @@
 //! Throttling of background work, so that requests are not starved of CPU.
 //!
 //! The scheduler lets a busy thread run for several milliseconds before a newly woken thread gets its turn. When every CPU is busy, a put
-//! would wait that long for the thread that acknowledges it. So work inside [`throttled`] pauses after each burst, wherever it calls
-//! [`yield_if_throttled`]. Outside [`throttled`], and on other threads, that call does nothing.
+//! would wait that long for the thread that acknowledges it. So work inside [`throttled`] gets only a *share* of the time: it runs for a
+//! short *burst*, and then pauses at its next call of [`yield_if_throttled`]. Outside [`throttled`], and on other threads, that call does
+//! nothing.
 //!
 //! ```text
 //! throttled(SHARE_MIN, || for block in blocks { pack(block); yield_if_throttled() })
@@ -10,8 +11,8 @@
 //! ```
 //!
 //! On a busy host, a thread that has paused may wait for a CPU much longer than it asked to sleep. The next burst is then longer by the
-//! same factor, so that the work still gets its share of the time. To keep that share, no thread lowers its scheduling priority either:
-//! other processes could then starve it.
+//! same factor, so that the work still gets its share of the time. No thread lowers its scheduling priority, because other processes could
+//! then starve it.
 //!
 //! An [`IdleDetector`] tells background work whether clients have been active recently, so that it can run faster while they are not.
 //!
@@ -34,8 +35,8 @@ pub(crate) const SHARE_MIN: f64 = 1.0 / 3.0;
 /// The share of the time for work that pauses only to let waiting threads take a lock.
 pub(crate) const SHARE_MAX: f64 = 0.9;
 
-/// How long throttled work runs between pauses, normally and after a very long pause. A burst may overrun by up to the longest gap between
-/// two calls of [`yield_if_throttled`].
+/// The length of a burst: normally `BURST`, and up to `BURST_MAX` after a pause that took too long. A burst may overrun by up to the
+/// longest gap between two calls of [`yield_if_throttled`].
 const BURST: Duration = Duration::from_micros(200);
 const BURST_MAX: Duration = Duration::from_millis(50);
 
@@ -57,7 +58,8 @@ thread_local! {
     static CURRENT: Cell<Option<Burst>> = const { Cell::new(None) };
 }
 
-/// Runs `work` for a `share` of the time, by pausing in [`yield_if_throttled`]. With a share of 1 it never pauses.
+/// Runs `work` for a `share` of the time, by pausing in [`yield_if_throttled`]. With a share of 1 it never pauses. A share below
+/// [`SHARE_MIN`] is raised to that minimum.
 pub(crate) fn throttled<T>(share: f64, work: impl FnOnce() -> T) -> T {
     struct Restore(Option<Burst>);
     impl Drop for Restore {
@@ -105,7 +107,8 @@ pub(crate) struct IdleDetector {
 }
 
 impl IdleDetector {
-    /// Compares `number` with its previous value. Returns whether a change was seen within [`IDLE_AFTER`].
+    /// Compares `number` with its previous value. Returns whether a change was seen within the last [`IDLE_AFTER`]. The first call sees no
+    /// change.
     pub fn is_recent(&mut self, now: Duration, number: i64) -> bool {
         if self.number.replace(number).is_some_and(|before| before != number) {
             self.changed = Some(now);

@@ -1,6 +1,8 @@
 //! etcd's `--force-new-cluster`: makes a member the sole member of a new cluster, when the other members are permanently lost.
 //!
-//! The member appends an entry that no quorum has agreed on: a membership that contains only this member.
+//! The member first checks that no majority is up, and stores a new cluster id. It then appends an entry that no quorum has agreed on: a
+//! membership that contains only this member. The data directory records the progress as a `Forcing`: `Begun` before the id changes, and
+//! `Done` at the end.
 //!
 //! ```text
 //! 41 put a=1   42 put b=2        43 membership {c}
@@ -8,7 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - Every acknowledged write that this member had is kept, because it is unknown which of its last entries were committed.
+//! - The whole log is kept, because it is unknown which of its last entries were committed. So no acknowledged write that this member had
+//!   is lost.
 //! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice. Its
 //!   [timeline] forks, so that its backups can be told apart from those of the old cluster.
 //! - Nothing is changed while a majority is still up.
@@ -37,8 +40,9 @@ pub(super) fn half_left_cluster(progress: Option<Forcing>, identity: &Identity) 
     (identity.cluster_id != old_cluster).then_some(old_cluster)
 }
 
-/// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`. `progress` and `membership` are
-/// the values that were read from the directory.
+/// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`; does nothing if `progress` is
+/// already `Done`. Even without `is_requested`, completes an interrupted change, and re-arms the flag. `progress` and `membership` are the
+/// values that were read from the directory.
 ///
 /// # Errors
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
@@ -94,7 +98,8 @@ async fn refuse_if_majority_is_up(identity: &Identity, membership: &Membership, 
     Ok(())
 }
 
-/// Leaves the cluster `old`. Can be repeated until the entries are appended, which is atomic.
+/// Leaves the cluster `old`. The last step, which appends to the log, is atomic. If the call is interrupted before that step, it can be
+/// repeated.
 async fn leave(dir: &mut DataDir, wal: &Wal, membership: &Membership, member_id: u64, old: u64) -> Result<()> {
     let own = membership.get_node(&member_id).cloned().ok_or(Error::Removed)?;
 

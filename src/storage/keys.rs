@@ -21,7 +21,8 @@ use super::Revision;
 pub enum Key<'a> {
     /// A block of records, keyed by the revision of its first record. Value: the block.
     Block(Revision),
-    /// The records of a block that a compaction has removed, called *dead*. Value: a bitmap. Without such a key no record is dead.
+    /// A block's *dead* records, those that a compaction has removed, keyed like the block. Value: a bitmap. Without such a key, none of
+    /// the block's records is dead.
     DeadRecords(Revision),
     /// A chunk of a record that is too large for a block, keyed by the record's revision and the chunk's number, counted from 0.
     Chunk(Revision, u32),
@@ -41,7 +42,7 @@ pub mod tag {
     pub const CHUNK: u8 = 0x03;
     /// [`Key::Meta`](super::Key::Meta).
     pub const META: u8 = 0x04;
-    /// [`Key::Manifest`](super::Key::Manifest).
+    /// [`Key::Manifest`](super::Key::Manifest), the summary of the history.
     pub const SUMMARY: u8 = 0x05;
 }
 

@@ -1,7 +1,8 @@
 //! Manages the directory of a member's Raft log: locates and locks it, records and verifies its owner, and removes a log or sets it aside.
 //!
 //! A log outside the data directory can become separated from its state: a flag changes, a disk is not mounted, or only the data directory
-//! is wiped. The data directory and the log directory therefore refer to each other:
+//! is wiped. The data directory and the log directory therefore refer to each other. The log's *owner* is a member id with an
+//! *incarnation*, the random number that tells a data directory from an earlier one with the same id:
 //!
 //! ```text
 //! <data-dir>/member/wal-dir    /fast/wal                             where the log was at the last start
@@ -32,7 +33,7 @@ use crate::util::shortage::if_usable;
 const INSIDE: &str = "wal";
 const POINTER: &str = "wal-dir";
 
-/// A member's id and its incarnation, the random number that tells its data directory from an earlier one with the same id.
+/// A member's id and its incarnation.
 pub(crate) type LogOwner = (u64, u64);
 
 /// The log directory that a `member` directory used at its last start.
@@ -43,7 +44,7 @@ pub(crate) fn last_used(member: &Path) -> Result<PathBuf> {
     Ok(pointer(member)?.unwrap_or_else(|| member.join(INSIDE)))
 }
 
-/// The directory of the log: `configured`, or the default. `owner` is `None` for a new member.
+/// The directory of the log: `configured`, or else the default one in the directory `member`. `owner` is `None` for a new member.
 ///
 /// # Errors
 /// `Config` if the member's log is elsewhere, or the directory holds another member's log; `Io`.
@@ -96,8 +97,8 @@ pub(crate) fn lock(member: &Path, wal: &Path) -> Result<Option<DirLock>> {
     is_separate.then(|| lock_dir_itself(&wal)).transpose()
 }
 
-/// Checks that the log in a directory is not marked as belonging to another member. `owner` is `None` for a new member, which may not
-/// use any existing log.
+/// Checks that the log in a directory is not marked as belonging to another member. A log without an `owner` file passes. The argument
+/// `owner` is `None` for a new member, which may not use any existing log, so the check then always fails.
 ///
 /// # Errors
 /// `Config`, `Io`.
@@ -120,7 +121,8 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
 }
 
 /// Records that an existing log is this member's. Only a log outside the default directory needs the files `owner` and `wal-dir` for that,
-/// but every log gets the guard file, `not-for-etcd.wal`. Nothing is written unless the log is new or has moved.
+/// but every log gets the guard file, `not-for-etcd.wal`. Only missing or outdated files are written. A log in the default directory has
+/// its stale `wal-dir` removed.
 ///
 /// # Errors
 /// `Io`.
@@ -179,8 +181,8 @@ pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
     move_into(log_files(wal)?.filter(|path| path.exists()), aside)
 }
 
-/// Finds the log that belongs to `owner`, a former member. It may be in `wal` itself, or in a subdirectory to which [`set_log_aside`] has
-/// moved it.
+/// Finds the log of a former member by its `owner` file. The log may be in `wal` itself, or in a subdirectory to which [`set_log_aside`]
+/// has moved it.
 ///
 /// # Errors
 /// `Io` if the process is short of descriptors. Any other unreadable directory is skipped.

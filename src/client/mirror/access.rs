@@ -51,8 +51,9 @@ pub(super) struct PublicAccess {
 
 #[derive(Clone, Copy, Default)]
 struct LastCheck {
+    /// `None` until the first check has ended.
     ended: Option<Instant>,
-    /// The revision of the last change before the check began.
+    /// The value of `PublicAccess::changed` when the check began.
     changed: i64,
     /// The revision up to which any caller may read; 0 if the store has denied the read, or has never responded.
     public: i64,
@@ -65,8 +66,8 @@ impl PublicAccess {
         PublicAccess { changed: AtomicI64::new(revision), last: Mutex::new(LastCheck { public, ..LastCheck::default() }) }
     }
 
-    /// Whether a call has to wait for a new check. The argument `changed` is the revision of the last change before the call, which a check
-    /// has to cover.
+    /// Whether a call has to wait for a new check, because the last check has expired or does not cover `changed`. That argument is the
+    /// value of `self.changed` when the call began.
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
         let has_expired = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY);
@@ -131,8 +132,8 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
             has_unchecked_change = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
         }
 
-        // The next check is `due` after the pause, as soon as there is an unchecked change, or else after the idle interval. After a
-        // refusal, changes do not matter: nothing is shown. A call's request starts the next check at once, even during the pause.
+        // `due` sleeps for the pause, and then waits for an unchecked change, at most for the idle interval. After a refusal it ignores
+        // changes, because nothing is shown. A call's request starts the next check at once, even during the pause.
         let due = async {
             shared.client.sleep(CHECK_PAUSE).await?;
             tokio::select! {
@@ -164,8 +165,9 @@ impl LocalCopy {
         last.public.min(newest)
     }
 
-    /// Returns the newest revision that a call may see, or `None` if the store has to serve the call. `past` is the specific revision that
-    /// the call reads, or 0. With `is_store_lost`, the store is known to be unreachable, so the last check applies without any wait.
+    /// Returns the newest revision that a call may see, or `None` if the store has to serve the call. `past` is the revision that the call
+    /// asks for, or 0 for the newest. With `is_store_lost`, the store is known to be unreachable, so the last check applies without any
+    /// wait.
     pub async fn admit(&self, shared: &Shared, past: i64, is_store_lost: bool) -> Option<i64> {
         // The store has denied the last check, or has never answered one. Forward the call without waiting for the next check.
         if self.public_revision(shared) == 0 {

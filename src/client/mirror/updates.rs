@@ -27,10 +27,10 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::watch::Session;
 use crate::util::sync::{lock, read};
 
-/// The pause before a member that has fallen behind is read again.
+/// The pause before the next listing, after the member has fallen behind or stopped.
 const BEHIND_PAUSE: Duration = Duration::from_secs(1);
 
-/// The length of a sleep that only serves to notice that the client has stopped, which makes the sleep fail.
+/// The client's `sleep` fails when the client stops. `receive` sleeps for this long only to notice that.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 impl Mirror {
@@ -43,6 +43,7 @@ impl Mirror {
         &self.shared.client.backend
     }
 
+    /// An endless stream of the listings and events of a prefix. After an error, it continues with a new listing.
     pub(in crate::client) fn updates(&self, prefix: Bytes) -> BoxStream<'static, Result<ListUpdate>> {
         let updates = Updates { mirror: self.clone(), prefix, changes: self.shared.changes.subscribe(), followed: None };
         let next = |mut updates: Updates| async move {
@@ -87,9 +88,9 @@ impl Updates {
         loop {
             let outcome = if self.followed.is_some() { self.receive().await } else { self.list().await };
             let update = match outcome {
-                // The member in this process is behind, or has stopped while the client is that of an embedded node (`Routed`). Both are
-                // temporary: the member will catch up, or the mirror will get another source. If the whole node has stopped, the sleep
-                // fails.
+                // The member in this process is behind, or it has stopped in an embedded node, whose client is `Routed`. Both are
+                // temporary: a member that is behind catches up, and a stopped one is replaced by another source. If the whole node has
+                // stopped, the sleep fails.
                 Err(err)
                     if err.is_behind() || (matches!(err, Error::Stopped) && matches!(self.mirror.backend(), ClientBackend::Routed(_))) =>
                 {
@@ -140,6 +141,7 @@ impl Updates {
             request = namespace.watch(request);
         }
         session.create(&request);
+        // Consume the watch's first response, which confirms or refuses its creation.
         confirm_creation(&mut session)?;
 
         let kvs = MirrorView { mirror, pin }.list(&self.prefix)?;
@@ -152,7 +154,8 @@ impl Updates {
         Ok(Some(ListUpdate::Snapshot(Listing { revision, kvs })))
     }
 
-    /// Waits for events, or for a sign that the source may have changed. Returns `None` if there are no events.
+    /// Waits for events, or for a sign that the source may have changed. Returns `None` if there are no events. If the next events were
+    /// compacted, this also clears `followed`, so that a new listing follows.
     async fn receive(&mut self) -> Result<Option<ListUpdate>> {
         let Some((_, watch)) = &mut self.followed else { return Ok(None) };
         let mut message = tokio::select! {

@@ -27,7 +27,7 @@ impl CallFailure {
 }
 
 /// Whether the client has stopped decoding a response because it exceeds `bytes_max`. A server refuses an oversized request with the same
-/// message, so the number in the message has to match too.
+/// wording but its own limit, so the number has to match too.
 pub(super) fn is_beyond_limit(status: &Status, bytes_max: usize) -> bool {
     status.code() == Code::OutOfRange && status.message().ends_with(&format!("the limit is: {bytes_max} bytes"))
 }
@@ -46,6 +46,7 @@ pub(super) fn classify_forwarded(status: &Status) -> CallFailure {
     classify(status)
 }
 
+/// Classifies a status by its origin (the local transport or a server), then by its text, and finally by its code.
 pub(super) fn classify(status: &Status) -> CallFailure {
     // A status with a source error was made by the local transport, and not by a server.
     if let Some(source) = std::error::Error::source(status) {
@@ -80,7 +81,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
         None => {}
     }
 
-    // This member belongs to another cluster and rejects every request; the next member may belong to the expected cluster.
+    // The member belongs to another cluster and rejects every request; the next member may belong to the expected cluster.
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
     }
@@ -88,11 +89,13 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::Unavailable && text == BEHIND {
         return CallFailure::NotExecuted(Error::behind());
     }
-    // The member is short of memory, and has refused the request up front. Either text means this refusal.
+    // The member is short of memory, and has refused the request up front. `NOT_RECEIVED` is the same refusal, in the words that make
+    // etcd's Go client retry a write.
     if status.code() == Code::Unavailable && [NOT_RECEIVED, SHORT_OF_MEMORY].contains(&text) {
         return CallFailure::NotExecuted(Error::Unavailable(SHORT_OF_MEMORY.into()));
     }
-    // The endpoint is a node that knows the store to be read-only. It rejects the request without forwarding it.
+    // The endpoint is a node that knows the store to be read-only. It rejects the request without forwarding it. Any text before
+    // `READ_ONLY` is dropped.
     if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
         && let Some(start) = text.find(READ_ONLY)
     {

@@ -1,5 +1,6 @@
 //! Makes a proxy wait for memory before it receives a large response to a call that it forwards. The size is known from the response's
-//! length prefix, before the rest arrives. The memory is charged to the `Account` of the caller's connection.
+//! length prefix, before the rest arrives. The memory is charged to the `Account` that tracks the buffers of the caller's connection.
+//! Responses of up to `SMALL_BYTES` never wait.
 //!
 //! | call | if memory is short |
 //! |---|---|
@@ -56,6 +57,7 @@ pub(crate) async fn read_within<T: Message, F: Future<Output = Result<T>>>(accou
     loop {
         let memory = Arc::new(ResponseMemory::Read { ticket: Mutex::new(ticket), is_short: Notify::new() });
         let ResponseMemory::Read { ticket: shared, is_short } = &*memory else { unreachable!("created as a read") };
+        // `None` means that `gate` was denied the memory for the response. The read is then dropped.
         let response = tokio::select! {
             biased;
             () = is_short.notified() => None,
@@ -93,7 +95,8 @@ impl ResponseMemory {
         CURRENT.try_with(Option::clone).ok().flatten()
     }
 
-    /// Holds the first message of a body back until it is admitted.
+    /// Holds the first message of a body back until there is memory for it. While a write's response waits, `activity` is recorded
+    /// regularly; see `ACTIVITY_INTERVAL`.
     pub fn gate(self: Arc<Self>, body: Body, activity: Option<Activity>) -> Body {
         // gRPC's message prefix, which may span frames: one byte of flags, and then the length.
         let mut prefix = Vec::new();
@@ -116,6 +119,7 @@ impl ResponseMemory {
         Body::new(StreamBody::new(frames))
     }
 
+    /// Returns when a response of `len` bytes may be received. For a read that is denied the memory, it never returns.
     async fn admit(self: Arc<Self>, len: usize, activity: Option<Activity>) {
         match &*self {
             ResponseMemory::Read { ticket, is_short } => {
@@ -136,9 +140,9 @@ impl ResponseMemory {
                         break admitted;
                     }
                 };
-                // `admit` fails only if the queue discards this waiter. The call has already been executed, so its response then passes
-                // without a charge. `unattributed` counts the memory in the pool, but not against the caller's connection. That connection
-                // must not be closed as stalled while the proxy is still receiving.
+                // `Account::admit` fails only if the queue discards this waiter. The call has already been executed, so its response then
+                // passes without a charge. `unattributed` counts the memory in the pool, but not against the caller's connection. That
+                // connection must not be closed as stalled while the proxy is still receiving.
                 *lock(charge) = admitted.ok().map(Charge::unattributed);
             }
         }

@@ -5,13 +5,13 @@
 //! - *Server*: a node that runs a member. Any other node is a *client*.
 //! - *Silent* server: one not heard from recently.
 //! - *Fit* server: one that answers and has no problem, such as a full disk.
-//! - *Eligible* server: one neither drained nor configured not to be a server.
+//! - *Eligible* server: one that may stay a server. A server that was drained, or has `KV_ELIGIBLE=false`, is not eligible.
 //! - *Promote* a client: make it a server.
 //! - *Move* a server: promote a client in its place while the server is still up.
 //! - `replace_after`: the setting `KV_REPLACE_AFTER`. If it is unset, steps that wait for it never happen.
 //! - *Assessment*: a plan's description of the remaining work, for the health report.
 //!
-//! The first row that applies decides:
+//! The first row that applies decides, even if its step is not due yet:
 //!
 //! | observed | step |
 //! |---|---|
@@ -19,14 +19,16 @@
 //! | a promotion is in progress | inform the promoted nodes |
 //! | a server is not eligible, and enough other servers are fit: the desired number, and at least three | remove it |
 //! | the number of voters is odd, and a client runs on a silent voter's machine | promote the client in that voter's place, after 1 s |
-//! | there are more servers than desired, and one has been silent for `replace_after` or has a replacement on its machine | remove it |
-//! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
-//! | servers have been missing for `replace_after`, or since a recovery | promote the best clients, up to the next odd number |
-//! | a new server votes, and has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
-//! | a server is silent or unfit | none |
-//! | a client gives a better [spread](crate::embed::placement), or a server is not eligible | move that server, after `SETTLE_TIME` |
+//! | there are more voters than desired, and one is silent | remove it after `replace_after`, or after 1 s if a client is on its machine |
+//! | the number of voters is odd, and one is silent | promote the best client in its place, after `replace_after` |
+//! | there are too few voters | promote the best clients, up to the next odd number, after `replace_after` (2 s in a recovery) |
+//! | a voter is silent | none |
+//! | a new voter has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
+//! | a voter is unfit | none |
+//! | a client improves the [spread over zones](crate::embed::placement), or a server is not eligible | move a server, after `SETTLE_TIME` |
 //!
-//! If that yields no step, the leadership goes to a fit server with a higher priority.
+//! The rows for a stalled voter and for a move also need an odd number of voters. If the table yields no step, the leadership goes to a fit
+//! server with a higher priority.
 //!
 //! # Invariants
 //! - The assessment is empty only if at least the desired number of servers vote, all are up and fit, and no move is due.
@@ -37,7 +39,8 @@
 //! - If the leadership keeps returning to a server with a lower priority, that server waits exponentially longer between transfers.
 //!
 //! # Caveats
-//! - Only the servers that saw a promotion fail remember that, and only until they stop. So another leader may try the same client again.
+//! - Only the servers that saw a promotion fail remember the failure, and only until they stop. So another leader may try the same client
+//!   again.
 //! - A server that returns after a client was promoted in its place is still replaced. It keeps voting until that client votes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,10 +69,10 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// How long a recovered cluster waits before it promotes clients. In that time its nodes join, so that the best of them can be chosen.
 const RECOVERY_DELAY: Duration = Duration::from_secs(2);
 
-/// The pause after an attempt to inform promoted nodes, and after a promotion.
+/// The pause after each step, unless the step was postponed.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 
-/// The pause after a promotion was refused.
+/// The pause after a step was refused for now (`Outcome::Postponed`).
 const REFUSAL_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a server with a higher priority must have been fit before it gets the leadership. The time doubles with each transfer, up to
@@ -98,7 +101,7 @@ struct Tenure {
     term: u64,
     began: Instant,
     last_observed: Instant,
-    /// Since when all voters have been up, with no change in progress.
+    /// Since when all voters have been up, with no change of the membership in progress.
     whole_since: Option<Instant>,
     /// Since when there have been fewer voters than desired.
     short_since: Option<Instant>,
@@ -115,10 +118,12 @@ impl Tenure {
     }
 }
 
+/// A plan without a step, which reports the `pending` work and that the cluster is at risk.
 fn at_risk(pending: String) -> Plan {
     Plan { assessment: Assessment { pending, is_at_risk: true, ..Assessment::default() }, ..Plan::default() }
 }
 
+/// As `at_risk`, for a cluster that is not at risk.
 fn in_progress(pending: String) -> Plan {
     Plan { assessment: Assessment { pending, ..Assessment::default() }, ..Plan::default() }
 }
@@ -158,7 +163,7 @@ impl Reconciler {
                 }
             }
             (Step::Promote(promotion), Outcome::Done) => {
-                // The next observation counts it as a failure if one of these clients is not a member by then.
+                // The next observation records a failure for each of these clients that is not a member by then.
                 promotion.clients.iter().for_each(|client| self.failures.expect(client.node));
                 if matches!(promotion.purpose, Purpose::Replace(_) | Purpose::Succeed(_)) {
                     self.last_replacement = Some(now);
@@ -380,8 +385,8 @@ impl<'a> Planner<'a> {
             return Plan { step: self.promote(&[replacement], Purpose::Succeed(silent.member)), ..plan };
         }
 
-        // Otherwise the best client replaces the server. It normally waits for `replace_after`, in case the server returns. But a new node
-        // on the server's machine shows that the server's data is lost, so then there is no wait.
+        // Otherwise the best client replaces the server, but only if `replace_after` is set. The step normally waits that long, in case the
+        // server returns. But a new node on the server's machine shows that the server's data is lost, so then there is no wait.
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace {:x} CLIENT_HOST`", silent.member));
         };
@@ -401,8 +406,8 @@ impl<'a> Planner<'a> {
         Plan { step: self.promote(&[client], Purpose::Replace(silent.member)), wanted, ..plan }
     }
 
-    /// Replaces a new voter that has stalled while fetching the data. It keeps voting until its replacement has the data, so a failed
-    /// attempt costs nothing.
+    /// Replaces a new voter that has stalled while fetching the data. That server keeps voting until its replacement has the data, so a
+    /// failed attempt costs nothing.
     fn relieve(&self, stalled: &ObservedServer) -> Plan {
         let server = stalled.label();
         let problem = format!("server {server} makes no progress in fetching the data");

@@ -20,11 +20,11 @@ use crate::util::sync::{lock, read};
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Users {
-    /// Runs before the first change of users. Checks that all other members support users. Also has every member mark its data directory,
-    /// so that earlier releases reject the directory.
+    /// Checks that all other members support users; does nothing once a change of users has been applied. Each member that is asked marks
+    /// its data directory, so that earlier releases reject the directory. Finally this member marks its own.
     ///
-    /// Two kinds of member need not be up:
-    /// - A member that has declared its support in the log.
+    /// Two kinds of member are not asked, and so need not be up:
+    /// - A member that has declared its support in the log. Its directory is already marked.
     /// - A member that has never started. If it starts with an earlier release, it fails soon afterwards.
     pub(super) async fn check_members(&self) -> Result<()> {
         if !read(&self.ctx.machine.auth).is_unused() {

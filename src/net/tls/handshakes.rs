@@ -1,12 +1,13 @@
 //! The limits on the handshakes of one acceptor.
 //!
 //! A handshake alternates between waiting for its client and waiting for the acceptor's [threads](super::workers). Only the wait for the
-//! client counts towards its timeout, so many clients that reconnect at once are served in order, however long that takes. The diagram
-//! shows which phases count; a *turn* is a place in the threads' queue.
+//! client counts towards its timeout, so many clients that reconnect at once are served in order, however long that takes. The server's
+//! *first answer* needs a costly signature, so a handshake waits for a *turn* before the threads compute that answer. The diagram shows
+//! which phases count.
 //!
 //! ```text
-//! the client's hello -> a turn -> our answer -> the client's certificate -> its verification
-//!      counted             not counted                 counted                not counted
+//! the client's hello -> a turn -> first answer -> the client's certificate -> its verification
+//!      counted              not counted                  counted                not counted
 //! ```
 
 use std::pin::pin;
@@ -23,7 +24,7 @@ use crate::util::stopwatch::{LAP_MAX, Stopwatch};
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The port is *crowded* while the handshakes that wait for their clients outnumber either [`WAITING_MAX`] or the port's [`FreePlaces`].
-/// The timeout is then [`CROWDED_TIMEOUT`]. Callers that never finish thus give up their connections sooner, so that they do not lock
+/// The timeout is then [`CROWDED_TIMEOUT`]. Clients that never finish thus give up their connections sooner, so that they do not lock
 /// others out.
 pub(super) const WAITING_MAX: usize = 512;
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,7 +49,8 @@ impl Default for Handshakes {
 }
 
 impl Handshakes {
-    /// Waits for a turn to queue a handshake's first answer; see [`TURNS_MAX`]. The turn lasts until the result is dropped.
+    /// Waits for a turn to queue a handshake's first answer; see [`TURNS_MAX`]. The turn lasts until the result is dropped. The result is
+    /// always `Some`, because the semaphore is never closed.
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         self.turns.acquire().await.ok()
     }
@@ -83,7 +85,7 @@ impl Handshakes {
     }
 }
 
-/// Counts a waiting handshake until it is dropped.
+/// A guard that decrements `Handshakes::waiting` when it is dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl Drop for Waiting<'_> {

@@ -1,6 +1,6 @@
-//! The syntax of the names in certificates, as far as Go checks it.
+//! Checks the syntax of the names in certificates, as far as Go, and therefore etcd, checks it.
 
-/// Whether a name has only labels of visible ASCII, and no empty one.
+/// Whether a name consists of non-empty labels of visible ASCII, separated by dots.
 pub(super) fn is_domain(name: &str) -> bool {
     name.split('.').all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic()))
 }
@@ -8,6 +8,7 @@ pub(super) fn is_domain(name: &str) -> bool {
 /// Whether a text is an e-mail address. A quoted local part is not supported.
 pub(super) fn is_mailbox(address: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".!#$%&'*+-/=?^_`{|}~".contains(&byte);
+    // The local part follows the same rule for dots as a domain: none at either end, and no two in a row.
     address.split_once('@').is_some_and(|(user, host)| is_domain(user) && user.bytes().all(is_allowed) && is_domain(host))
 }
 
@@ -51,6 +52,7 @@ fn is_authority(authority: &str) -> bool {
     };
     let is_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
+        // The address may be empty, as in `file:///path`. The labels are checked with the port still attached.
         None => address.is_empty() || (is_domain(address) && has_only(host, b"-._~!$&'()*+,;=")),
     };
     is_host && port.bytes().all(|byte| byte.is_ascii_digit()) && has_only(user, b"-._~!$&'()*+,;=:%@")

@@ -1,9 +1,9 @@
 //! Separates the state from Raft's position in the log, so that a running member can replace its state with one from any peer.
 //!
 //! openraft cannot do that by itself: it installs only snapshots that are ahead of its log, and it stalls if the state stops taking
-//! entries. So a *gate* stands between the two. While the gate is closed, the state is *paused*: committed entries *pass* it without
-//! effect, and the member keeps voting and storing entries. The passed entries are *replayed* from the log later. *Raft's position* is the
-//! last entry that Raft has handed over, whether it was applied or has passed.
+//! entries. So a *gate* stands between the two. While the gate is closed, the state is *paused*: committed entries *pass*, which means that
+//! Raft hands them over but they are not applied. The member keeps voting and storing entries. The passed entries are *replayed* from the
+//! log later. *Raft's position* is the last entry that Raft has handed over, whether it was applied or has passed.
 //!
 //! ```text
 //! entry       20      21 22 23 24      25 26
@@ -37,7 +37,7 @@ pub(super) struct Gate {
     is_closed: AtomicBool,
     is_halted: AtomicBool,
     is_discarded: AtomicBool,
-    /// The index of the last entry that could be applied only in part, or could not be read from the log.
+    /// The index of the last entry that could be applied only in part, or could not be read from the log; 0 if there was none.
     failed_index: AtomicU64,
     /// Raft's position, if it differs from the state's.
     passed: Mutex<Option<Position>>,
@@ -90,7 +90,7 @@ impl StateMachine {
     /// Halts the state after it has failed to apply the entry at `index`.
     ///
     /// # Errors
-    /// `error`, unless it is damage that a peer's state can repair.
+    /// Returns `error` and changes nothing, unless the error is `Corrupt` and the state [is replaceable](Self::is_replaceable).
     pub(in crate::raft) fn halt_at(&self, index: u64, error: Error) -> Result<()> {
         self.pause_through(index, error.clone())?;
         self.halt();
@@ -102,7 +102,7 @@ impl StateMachine {
     /// resume.
     ///
     /// # Errors
-    /// `error`, unless it is damage that a peer's state can repair.
+    /// Returns `error` and changes nothing, unless the error is `Corrupt` and the state [is replaceable](Self::is_replaceable).
     pub fn pause_through(&self, index: u64, error: Error) -> Result<()> {
         if !matches!(error, Error::Corrupt { .. }) || !self.is_replaceable() {
             return Err(error);
@@ -112,8 +112,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// The index that a replacement must have reached: the state's own, so that no client sees the state go back, and that of any entry
-    /// that could not be applied or read.
+    /// The index that a replacement must have reached. It is at least `failed_index`. It is also at least the state's own index, so that no
+    /// client sees the state go back.
     pub fn required_index(&self) -> u64 {
         self.applied_log_id().map_or(0, |id| id.index).max(self.gate.failed_index.load(Ordering::SeqCst))
     }
@@ -164,7 +164,7 @@ impl StateMachine {
 
     /// Replaces the state, on disk and in memory, unless the new state is older than [`required_index`](Self::required_index). Returns
     /// whether it did. The caller then [resumes](Self::resume). `is_from_raft` means that openraft is installing a leader's snapshot.
-    /// openraft hands over no entries meanwhile, so the gate can stay open.
+    /// openraft hands over no entries meanwhile, so the gate can stay open. Any other replacement closes the gate first.
     ///
     /// # Errors
     /// As [`Backend::activate`](crate::storage::Backend::activate). The member must stop.

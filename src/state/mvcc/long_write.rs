@@ -1,8 +1,9 @@
 //! Long writes: requests that visit or change too many keys to hold the store's lock from beginning to end.
 //!
 //! A [`WriteEstimate`] tells whether requests are short. A long request gets a [`Writer`] that works [in steps](Store::begin_in_steps). It
-//! reads under the shared lock, and takes the exclusive lock for at most [`STEP_KEYS`] writes at a time. Otherwise it runs the same code as
-//! any other writer, with the same results, so members need not agree on which requests are long.
+//! reads under the shared lock, and takes the exclusive lock only to write. It pauses after [`STEP_KEYS`] units of *work*: one unit for
+//! each record written, and one more for each KiB. In all other respects it runs the same code as any other writer, with the same results,
+//! so members need not agree on which requests are long.
 //!
 //! ```text
 //! delete a..z as revision 8    find | tombstones a..h | pause | tombstones i..z | the store's revision becomes 8
@@ -13,7 +14,7 @@
 //! - The index may hold writes beyond the store's revision. A reader therefore asks for a key's state at a revision, never for its current
 //!   state. The index's counts of live keys include these writes too, so they are valid only at the [counted
 //!   revision](Store::counted_revision).
-//! - No compaction step runs during a long write. The step would wait for the exclusive lock, and all readers would queue behind it.
+//! - No compaction step runs during a long write. The compaction would wait for the exclusive lock, and all readers would queue behind it.
 //! - A writer holds no lock while it pauses.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -63,7 +64,7 @@ impl LongWrites {
 pub(super) struct Steps<'a> {
     shared: &'a LongWrites,
     pause: &'a dyn Fn(),
-    /// The work of the writes since the last pause.
+    /// The units of work since the last pause.
     work: usize,
 }
 
@@ -117,8 +118,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Downgrades a long write to the shared lock, and pauses if it has done [`STEP_KEYS`] units of work since its last pause. Call it
-    /// before any work that may be long.
+    /// Downgrades a long write to the shared lock, and pauses if it has done [`STEP_KEYS`] units of work since its last pause. Does nothing
+    /// for any other writer, or if the lock is already shared. Call it before anything that may take long.
     pub(super) fn admit_readers(&mut self) {
         let Some(steps) = &mut self.steps else { return };
         if matches!(self.state, LockedState::Exclusive(_)) {
@@ -131,7 +132,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Counts a record that was just written at revision `self.main`, and ends the step if that has done enough work.
+    /// Counts a record that was just written at revision `self.main`, and ends the step once the step's work reaches [`STEP_KEYS`].
     pub(super) fn count_record(&mut self, bytes: usize) {
         let Some(steps) = &mut self.steps else { return };
         steps.shared.revision.store(self.main, Ordering::Relaxed);
@@ -185,6 +186,7 @@ impl WriteEstimate<'_> {
             })
     }
 
+    /// Adds one operation on a key or a range, without its reads.
     fn add_op(&mut self, range_end: &[u8]) -> bool {
         // An empty `range_end` means a single key. A range may also cover the keys of all earlier puts, which are not in the index yet.
         self.add(if range_end.is_empty() { 1 } else { 1 + self.puts })

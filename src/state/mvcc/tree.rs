@@ -4,8 +4,9 @@
 //!
 //! A B+ tree. A leaf holds up to 64 entries. It stores the keys packed without their common prefix (`keys`), the values in an array in the
 //! same order, and one bit per entry that says whether the value is *live* ([`Weighted::live`]). For example, a key whose newest revision
-//! is a deletion stays in the index but is not live. Inner nodes (`inner`) store the number of live entries below each child. So the number
-//! of live entries before a key is a sum along one path, and the count of a range is the difference of two such sums.
+//! is a deletion stays in the index but is not live. Inner nodes (`inner`) store a *separator* key between each two children, and the
+//! number of live entries below each child. So the number of live entries before a key is a sum along one path, and the number in a range
+//! is the difference of two such sums.
 //!
 //! Nodes are in two pools and refer to each other by index. Leaves also link to their neighbours, so an iterator steps from leaf to leaf
 //! without visiting the inner nodes.
@@ -378,7 +379,7 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Inserts the new siblings `added` after node `id`, and splits its ancestors as necessary. `path` leads to node `id`, which now has
-    /// `live` live entries. `at_end` is true if the split began at the right end of the tree, so that the last leaf is a new one.
+    /// `live` live entries. `at_end` is true if the leaf that was split was the last leaf of the tree.
     fn adopt(&mut self, mut id: u32, mut live: usize, mut added: Vec<Child>, at_end: bool) {
         while let Some(DescentStep { node, at }) = self.path.pop() {
             let inner = self.inners.at_mut(node);

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! A file without live values is removed. In the other files, deleted values remain as *waste*. If the total waste exceeds about half of
-//! the live bytes, the live values are moved out of the emptiest file, which shrinks from its end.
+//! the live bytes, the live values are moved out of the emptiest file. They are taken from the file's end, so that the file can be
+//! truncated step by step.
 //!
 //! # Invariants
 //! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.
@@ -154,7 +155,7 @@ impl ValueFiles {
         value.into()
     }
 
-    /// Verifies values, bypassing the page cache, and returns their size. Adjacent values are read together.
+    /// Verifies values, bypassing the page cache, and returns their total size in bytes. Adjacent values are read together.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
@@ -180,7 +181,8 @@ impl ValueFiles {
     /// `Io`. The call may be repeated even after a failed sync, because it writes all values again.
     pub fn append(&self, values: &[&[u8]]) -> Result<Vec<Pointer>> {
         let position = self.ledger().append_position();
-        // There is no position if there is no active file, or if the active file is large enough. The values then begin a new file.
+        // `position` is `None` if there is no active file, or if the active file has reached its size limit. The values then begin a new
+        // file.
         let (number, start) = position.map_or_else(|| self.create_file().map(|number| (number, 0)), Ok)?;
         // The file is absent only after `close`.
         let file = self.file(number).ok_or(Error::Stopped)?;

@@ -1,12 +1,11 @@
 //! The space thread: prepares the next segment, and recycles or removes purged segments. A *segment* is one file of the Raft log. To
 //! *prepare* it is to allocate its space, fill it with zeros and write its header, so that later syncs are cheap. The header holds a new
-//! random *salt*, which invalidates any old content of the file.
+//! random *salt*, which invalidates any old content of the file. To *recycle* a purged segment is to keep its file as a *spare*, which
+//! becomes a later segment without being filled with zeros again.
 //!
 //! These operations are slow, but nothing waits for this thread unless a segment fills up before the next one is ready. A crash after any
 //! step leaves a valid directory, for two reasons. A file gets its segment's name only when it is complete and durable. And a purged
 //! segment is durably renamed before its content changes.
-//!
-//! A purged segment is recycled as a *spare*: its file is kept and becomes a later segment, which saves filling a new file with zeros.
 //!
 //! The first three segments have 1, 4 and 16 MiB, and later ones 64 MiB. They are smaller on a disk without room for two of them. The very
 //! first segment is written by [`create_first`], when a new log is opened.
@@ -45,8 +44,8 @@ const OVERSIZE_STEP: u64 = 4096;
 const SYNC: &str = "sync";
 const RESERVE: &str = "reserve space for the log in";
 
-/// The file name of a spare. The name is made from the segment's old salt, because sequence numbers are not unique. A segment that was
-/// prepared but never used becomes a spare too, and a later segment gets the same number.
+/// The file name of a spare. The name is made from the segment's old salt, because sequence numbers are not unique. For example, a segment
+/// that was prepared but never used becomes a spare too, and a later segment gets the same number.
 pub(super) fn spare_name(salt: u64) -> String {
     format!("{salt:016x}.spare")
 }
@@ -150,6 +149,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     // usual size at once, or the request's size if that is larger.
     let grown = usual.min(last.capacity * SEGMENT_GROWTH);
     let capacity = if state.next_bytes_min > grown { usual.max(state.next_bytes_min.next_multiple_of(OVERSIZE_STEP)) } else { grown };
+    // Take a spare that is long enough. Each is a pair of its name and its length.
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
     let least = state.next_bytes_min.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP);
     Some(SpaceTask::Prepare { sequence, capacity, least, spare })
@@ -158,8 +158,8 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 /// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. There is no delay if a
 /// request waits for the next segment, or if the last preparation has failed.
 ///
-/// The delay ends when a quarter of the current segment is written; `room` is the number of bytes left in it. If the disk then turns out to
-/// be full, the rest of the segment still has room for everything that a member has in flight.
+/// The delay ends when a quarter of the current segment is written, as measured by the bytes left in it, `state.room`. If the disk then
+/// turns out to be full, the rest of the segment still has room for everything that a member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     // Only a segment of the usual size is kept as a spare. `skip(1)` leaves out the current segment.
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
@@ -209,8 +209,8 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
                 capacity = half;
             }
             let mut made = prepare(shared, sequence, capacity, spare.as_deref());
-            // Keep halving while the preparation fails for lack of space. `is_shortage` means a lack of file descriptors instead, against
-            // which a smaller file does not help.
+            // Keep halving while the preparation fails for lack of space. A smaller file does not help against a lack of file descriptors
+            // (`is_shortage`).
             while matches!(&made, Err(SpaceFailure::Temporary(error)) if !error.is_shortage())
                 && let Some(half) = smaller(capacity)
             {
@@ -234,9 +234,9 @@ enum SpaceFailure {
 
 type SpaceResult<T> = std::result::Result<T, SpaceFailure>;
 
-/// Classifies the error of an operation on the file `name`, or on the directory if `name` is empty. A failed sync must never be retried,
-/// and the only operation on the directory is a sync, so its errors are always final. An error of a file may be temporary, because the
-/// retry writes a new file.
+/// Classifies the error of an operation on the file `name`, or on the directory if `name` is empty. An error of the directory is always
+/// final, because it comes from a sync, and a failed sync must never be retried. An error of a file is temporary if space, descriptors or
+/// memory ran out. That holds even for a sync, because the retry writes a new file.
 fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
     let path = disk.path(name);
     let is_directory = name.is_empty();

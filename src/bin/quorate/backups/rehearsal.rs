@@ -13,8 +13,9 @@ use super::{CommandOutcome, reason, time, verdict};
 /// The exit code after a signal, as a shell reports SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
+/// Returns the report, and whether the check has passed. A failed restore is reported in the same way, and not as an `Err`.
 pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) -> CommandOutcome {
-    // The age counts from here, so that a long restore does not make its store look old.
+    // The age counts from here, so that a long restore does not make the backup store look old.
     let began = SystemTime::now();
     let scratch = tempfile::Builder::new().prefix("quorate-check-").tempdir();
     let scratch = scratch.map_err(|err| Error::Failed(format!("cannot create a temporary directory: {err}; set TMPDIR")))?;
@@ -39,7 +40,7 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     let too_old = max_age.filter(|max| age > *max);
     let too_old = too_old.map(|max| format!("the store was last up to date {} s ago, and --max-age is {max:?}", age.as_secs()));
     // If the writer's clock was ahead, `current_at` lies in the future, and would pass any --max-age. So also fail if it is more than
-    // --max-age ahead of the present.
+    // --max-age ahead of the present, which is `began` plus the time since then.
     let too_old = too_old.or_else(|| {
         let ahead = current_at
             .duration_since(began)
@@ -75,7 +76,7 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     Ok((text, too_old.is_none()))
 }
 
-/// Makes SIGINT and SIGTERM remove a directory before the process exits, because it holds the decrypted data.
+/// Makes SIGINT and SIGTERM remove `dir`, which holds the decrypted data, and then exit the process.
 fn remove_on_signal(dir: &Path) -> Result<(), Error> {
     let signal = super::super::watch_signals()?;
     let dir = dir.to_owned();

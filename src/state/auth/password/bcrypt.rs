@@ -1,10 +1,11 @@
-//! A bcrypt implementation that can yield the processor between rounds. Existing crates cannot yield, and occupy a processor for a tenth of
-//! a second.
+//! A bcrypt implementation that can yield the processor between rounds. With existing crates, each hash occupies a processor for a tenth of
+//! a second without a break.
 //!
 //! ```text
 //! $2a$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy
-//!  version, cost, 22 characters of salt and 31 of digest, in bcrypt's base64 alphabet
 //! ```
+//!
+//! This hash has the version `2a` and the cost 10. Then follow 22 characters of salt and 31 of digest, in bcrypt's base64 alphabet.
 
 use base64::Engine as _;
 use base64::alphabet::BCRYPT;
@@ -46,6 +47,7 @@ pub(super) fn verify(password: &[u8], hash: &[u8]) -> bool {
     digest(password, cost, salt).iter().zip(expected).fold(0, |differences, (found, expected)| differences | (found ^ expected)) == 0
 }
 
+/// Splits a hash into its cost, salt and digest; `None` if it is malformed, or if the cost is outside `BCRYPT_COSTS`.
 fn parse(hash: &[u8]) -> Option<(u32, Salt, Digest)> {
     let [b'$', b'2', b'a' | b'b' | b'x' | b'y', b'$', tens @ b'0'..=b'3', ones @ b'0'..=b'9', b'$', rest @ ..] = hash else { return None };
     let cost = u32::from(tens - b'0') * 10 + u32::from(ones - b'0');

@@ -32,19 +32,20 @@ mod large_commit;
 
 pub(crate) use fan_out::FanOut;
 
-/// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this
-/// limit, groups that match further events fall behind.
+/// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the *queue size*,
+/// `WatchLimits::queue_bytes`. Beyond this limit, groups that match further events fall behind.
 pub(super) const COMMIT_QUEUES: usize = 8;
 
 /// The memory of each queue's reference to a batch.
 const QUEUED_REFERENCE_BYTES: usize = 16;
 
-/// The watchers that have the same range and filters, identified by session and watch id.
+/// The watches that have the same range and filters.
 #[derive(Default)]
 struct WatchGroup {
+    /// The queue of each watch, by session id and watch id.
     members: BTreeMap<(u64, i64), Arc<EventQueue>>,
-    /// While a commit is being matched: the index of the group's *share* of the events, its [`MatchedEvents`], in the list that
-    /// [`Registry::match_events`] builds.
+    /// A group's *share* of a commit is its [`MatchedEvents`]. While [`Registry::match_events`] builds the list of shares, this is the
+    /// group's index in that list.
     share: Cell<Option<usize>>,
     /// Like `share`, for a commit that is [published in steps](large_commit): the revision of the last such commit that has matched the
     /// group, and the group's index in that commit's list.
@@ -214,8 +215,8 @@ impl WatchHub {
         let mut woken = Vec::new();
         let mut registry = lock(&self.registry);
         let half = memory.limit(Buffer::Events) / 2;
-        // Go on only if the events beyond `undroppable_bytes` take at least half of the limit. Otherwise each commit would visit all
-        // sessions, and free next to nothing.
+        // Return early if dropping could free less than half of the limit. Without this check, each commit would visit all sessions, and
+        // free next to nothing.
         if memory.used(Buffer::Events) < registry.undroppable_bytes + half {
             return woken;
         }
@@ -293,7 +294,7 @@ impl WatchHub {
         }
     }
 
-    /// Rewinds all watches to before the last compaction, so that they are canceled.
+    /// Makes all watches fall behind, back to revision 0. The caller has compacted the history, so they are canceled.
     #[cfg(feature = "testing")]
     pub fn rewind_all(&self) {
         let registry = lock(&self.registry);
@@ -373,8 +374,8 @@ impl WatchHub {
         registry.watches -= usize::from(was_removed);
     }
 
-    /// Takes pairs of a watch id and the revision that the watch reads next. Marks a watch as synced if that revision has not been
-    /// published yet, which means that the watch has caught up. Returns whether all of them are synced.
+    /// Marks the `watches` that have caught up as synced, and returns whether all have. Each item is a watch id and the revision that the
+    /// watch reads next. The watch has caught up if that revision has not been published yet.
     pub(super) fn mark_synced(&self, queue: &EventQueue, watches: impl IntoIterator<Item = (i64, i64)>) -> bool {
         let registry = lock(&self.registry);
         let mut state = lock(&queue.state);
