@@ -66,6 +66,7 @@ pub const NODES: Suite = Suite {
     test: "node_disaster_seeds",
     run: |seed, fault, record_events| run(Mode::Nodes, seed, fault, record_events),
     failed_before: &[
+        (670_208, "old servers that started together elected a leader before they heard of a rollback on a client"),
         (9_100_315, "nodes with only scheduled backups overlooked a successor in a store that was slow at their start"),
         (9_200_044, "a recovery did not find the other side, whose only server was not in JOIN"),
         (9_200_119, "returning nodes did not report the backups of a cluster that had started empty in their place"),

@@ -104,7 +104,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
 
     // Report an unknown address before anything is created.
     config.resolve_advertised_ip()?;
-    config.peer_url()?;
+    let peer_url = config.peer_url()?.to_string();
     let data_dir = &config.data_dir;
 
     // If root runs the restore, `owner` hands the new files to the user who owns the directory, so that the service can use them.
@@ -127,11 +127,21 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         // cluster's forks in its record. An unreadable record counts as empty.
         let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
         let previous = former_cluster(data_dir)?.map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks)).transpose()?;
+        let was_client = previous.as_ref().is_some_and(|previous| !previous.has_server);
         // With `--rejoin` the new cluster is a successor, which the old nodes join. Otherwise it is a copy, which replaces no cluster.
         let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
         let mut restored = stage(file.as_ref(), &config, options, RecordFile::default(), &takeover)?;
         owner.give(&working);
         restored.server.aside = install_staged(data_dir)?;
+
+        // A server that restarts asks only the other servers and `JOIN` for a successor. It hears of any other node only when that node
+        // polls it, and by then a majority of the old servers may have elected a leader.
+        if options.rejoin && was_client && !config.join_urls().contains(&peer_url) {
+            tracing::warn!(
+                "this node was a client, and JOIN does not list its address. Start any old servers one at a time, each once the previous \
+                 one is in `quorate node list`: together they may serve the old data before they hear of this node"
+            );
+        }
         Ok(restored)
     };
     let restored = build_and_swap().inspect_err(|_| {

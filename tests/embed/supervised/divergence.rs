@@ -525,6 +525,45 @@ async fn rollback_that_started_out_of_reach_is_reported_until_it_is_chosen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn rollback_on_a_client_outside_join_advises_the_order_of_starts() {
+    const ADVICE: &str = "one at a time";
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 4, 3);
+    let client = 3;
+    let all = [0, 1, 2, client];
+    fleet.start(&all);
+    until_settled(&fleet, &all).await;
+    put(&fleet, "in the backup").await;
+    let backup = back_up(&fleet, store.path());
+    put(&fleet, "later").await;
+    fleet.kill(&all);
+
+    let roll_back = |fleet: &Fleet, node| {
+        let output = fleet.node_command(node).arg("restore").arg(&backup).args(["--node", "--rejoin"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let warnings = roll_back(&fleet, client);
+    assert!(warnings.contains(ADVICE), "{warnings}");
+
+    fleet.start(&[client]);
+    let cluster = until_writable(&fleet, &[client]).await;
+    for server in SERVERS {
+        fleet.start(&[server]);
+        assert_eq!(until_writable(&fleet, &[client, server]).await, cluster);
+    }
+    for node in all {
+        assert!(!has_warning(&fleet.health(node).await, "writes-set-aside"));
+    }
+
+    // The former servers are clients now, but they are in `JOIN`.
+    fleet.kill(&all);
+    let warnings = roll_back(&fleet, SERVERS[0]);
+    assert!(!warnings.contains(ADVICE), "{warnings}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn copy_with_the_same_list_does_not_take_writes_beside_the_cluster() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = loopback_fleet(binary(), 3, 3);

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::commands::{self, Intent, Problem};
 use super::ledger::{ClusterId, Rollback};
-use super::site::{Mode, Site};
+use super::site::{CORE, Mode, Site};
 use super::stops::CONTACT_TIME;
 use super::{MEETING_TIME, faults, invariants, operator};
 
@@ -98,6 +98,7 @@ pub async fn repeated_rollback(site: &Site) -> Result<usize, String> {
 async fn roll_back(site: &Site, absent: usize, intent: Intent, replaced: &[ClusterId], revision: i64) -> Result<ClusterId, String> {
     let mut hosts = site.shuffled_hosts();
     hosts.retain(|host| *host != absent);
+    let is_unknown_to_servers = site.mode == Mode::Nodes && hosts[0] >= CORE && !site.cluster.accepts_clients(hosts[0]);
     hosts.iter().for_each(|host| site.stop(*host));
 
     let restored_hosts = if matches!(intent, Intent::OwnList) { &hosts[..] } else { &hosts[..1] };
@@ -111,9 +112,12 @@ async fn roll_back(site: &Site, absent: usize, intent: Intent, replaced: &[Clust
 
     restored_hosts.iter().for_each(|host| site.start(*host));
     site.until("the restored cluster takes a write", async || site.write(hosts[0]).await).await?;
-    hosts.iter().for_each(|host| site.start(*host));
-    let have_joined = async || hosts.iter().all(|host| site.cluster_of(*host) == site.cluster_of(hosts[0]));
-    site.until("the other machines join the restored cluster", have_joined).await?;
+    // After a restore on a client outside `JOIN`, the command advises to start the others one at a time.
+    for group in hosts.chunks(if is_unknown_to_servers { 1 } else { hosts.len() }) {
+        group.iter().for_each(|host| site.start(*host));
+        let have_joined = async || group.iter().all(|host| site.cluster_of(*host) == site.cluster_of(hosts[0]));
+        site.until("the other machines join the restored cluster", have_joined).await?;
+    }
     site.write_anywhere().await?;
     Ok(to)
 }
