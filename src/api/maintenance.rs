@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use http::HeaderMap;
 
 use crate::config::{ETCD_VERSION, STORAGE_VERSION};
@@ -133,15 +133,13 @@ impl Api {
         // This crate's clients get the backup format. Nodes of release 0.1.0 lack the backup header, and are recognized by the header that
         // names their cluster.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
+        // The previous etcd release accepts only snapshots with its own storage version. Enabling a downgrade selects that version.
+        let downgrade = self.downgrade_info();
+        let version = if downgrade.enabled && !is_backup { downgrade.target_version } else { STORAGE_VERSION.into() };
         let newest = false;
         let mut backup = match is_backup {
             true => self.backup(caller, newest).await?,
-            false => {
-                // The previous etcd release accepts only snapshots with its own storage version. Enabling a downgrade selects that version.
-                let downgrade = self.downgrade_info();
-                let version = if downgrade.enabled { downgrade.target_version } else { STORAGE_VERSION.into() };
-                Backup::start_for_etcd(self.member.clone(), self.members(), version).await?
-            }
+            false => Backup::start_for_etcd(self.member.clone(), self.members(), version.clone()).await?,
         };
 
         // Read one chunk ahead, to know which chunk is the last.
@@ -154,10 +152,10 @@ impl Api {
             let next = backup.next().await?;
             // For a backup the size is an estimate. Report 0 remaining bytes only at the end, because some clients stop reading at 0.
             let left = if next.is_some() { left.saturating_sub(blob.len() as u64).max(1) } else { 0 };
-            let response = SnapshotResponse { blob, version: STORAGE_VERSION.into(), remaining_bytes: left, ..SnapshotResponse::default() };
+            let response = SnapshotResponse { blob, remaining_bytes: left, ..SnapshotResponse::default() };
             Ok(Some((response, (next, left, backup, permit))))
         });
-        Ok(blobs.boxed())
+        Ok(blobs.map_ok(move |response| SnapshotResponse { version: version.clone(), ..response }).boxed())
     }
 }
 

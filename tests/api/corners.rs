@@ -565,6 +565,25 @@ renewed 2: 0
     .await;
 }
 
+/// A snapshot's responses name the storage version of its content, which an enabled downgrade selects.
+#[tokio::test]
+async fn snapshot_reports_its_storage_version() {
+    let script = async |store: &mut Store, out: &mut String| {
+        let mut c = store.clients().await;
+        for is_downgrading in [false, true] {
+            if is_downgrading {
+                c.maintenance.downgrade(DowngradeRequest { action: 1, version: "3.6".into() }).await.expect("a downgrade");
+            }
+            let mut parts = c.maintenance.snapshot(SnapshotRequest {}).await.expect("a snapshot").into_inner();
+            note!(out, "{}", parts.message().await.expect("a part").expect("a first part").version);
+        }
+    };
+    // etcd changes its storage version only some time after the request, so it does not run this script.
+    for kind in quorate() {
+        assert_outputs("\n3.7.0\n3.6.0\n", &outputs(kind, &[Door::Port], &script).await);
+    }
+}
+
 /// A downgrade can be validated, enabled and canceled, and Status reports its state.
 #[tokio::test]
 async fn downgrades() {
