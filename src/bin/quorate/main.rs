@@ -147,7 +147,7 @@ fn embed() -> ExitCode {
     };
     let served = watch_signals().and_then(|shutdown_signal| {
         let shutdown_signal = async { shutdown_signal.await.unwrap_or("none") };
-        new_runtime("the main thread")?.block_on(embedding::run(config, shutdown_signal))
+        block_on(embedding::run(config, shutdown_signal))
     });
     exit_code(served, "the node failed")
 }
