@@ -17,7 +17,8 @@
 //! - A *pin* keeps a compaction from removing the revision that a read uses.
 //! - A *hit* is a key that a Range has found. Its value is held in memory, or reread when the response is encoded.
 //! - A *long read* runs on the blocking pool in steps (`long_reads`). Its `Allowance` limits one step's work.
-//! - All long reads share a few *turns*. Each step after the first waits for one.
+//! - All long reads share a few *turns*. A read whose allowance is used up returns an error. `long_reads` then waits for a turn, and calls
+//!   the read's closure again. So a closure can give up its captured values only when it succeeds, with `mem::take`.
 //!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
@@ -118,9 +119,20 @@ impl RangeAnswer {
     }
 }
 
-/// The outcome of a Range's first step, which runs on the calling thread. `Ok` is the answer. `Err` is not a failure: it holds the
-/// unfinished scan, and its pin.
-type StartedRange = Result<RangeAnswer, Box<(RangeScan, Pin)>>;
+/// The outcome of a Range's first step, which runs on the calling thread.
+enum StartedRange {
+    Done(RangeAnswer),
+    /// The unfinished scan, and its pin.
+    Long(Box<(RangeScan, Pin)>),
+}
+
+/// The outcome of [`Member::read_range`].
+enum RangeRead<'a> {
+    /// The answer was read on the calling thread, and is too small to need a memory charge.
+    Ready(RangeAnswer),
+    /// A future that completes any other read.
+    Pending(BoxFuture<'a, Result<RangeAnswer>>),
+}
 
 /// Extracts the response of the given kind from a reply, and sets this member's header.
 macro_rules! response {
@@ -175,7 +187,7 @@ impl Member {
             // A bounded count on this thread settles most cases. Only a larger Txn needs the full count, on the blocking pool.
             if !txn::has_short_walks(&request, &store) {
                 let check = move |allowance: &Allowance| {
-                    // The check cannot be interrupted, so it first waits for its turn among the long reads.
+                    // The check cannot be interrupted, so it needs a turn. The first call fails here, and is repeated in a turn.
                     allowance.require_turn()?;
                     txn::check_walks(&request, &store)?;
                     Ok(std::mem::take(&mut request))
@@ -327,11 +339,11 @@ impl Member {
 
         // The slow read is not awaited inside the match, or the future would also need space for a `RangeAnswer`.
         let slow_read = match self.read_range(request, account)? {
-            Ok(answer) => {
+            RangeRead::Ready(answer) => {
                 check()?;
                 return Ok(answer);
             }
-            Err(slow_read) => slow_read,
+            RangeRead::Pending(slow_read) => slow_read,
         };
         let answer = slow_read.await?;
         check()?;
@@ -349,30 +361,28 @@ impl Member {
 
         let request = RangeRequest { key: Bytes::from_static(b"health"), limit: 1, ..RangeRequest::default() };
         match self.read_range(&request, None)? {
-            Ok(_) => Ok(()),
-            Err(slow_read) => slow_read.await.map(drop),
+            RangeRead::Ready(_) => Ok(()),
+            RangeRead::Pending(slow_read) => slow_read.await.map(drop),
         }
     }
 
-    /// Reads a validated Range. The inner `Ok` is the answer, if it was read on this thread and needs no memory charge. The inner `Err` is
-    /// not a failure: it holds a future that completes any other read.
-    fn read_range<'a>(
-        &'a self,
-        request: &'a RangeRequest,
-        account: Option<&Account>,
-    ) -> Result<Result<RangeAnswer, BoxFuture<'a, Result<RangeAnswer>>>> {
+    /// Starts to read a validated Range.
+    fn read_range<'a>(&'a self, request: &'a RangeRequest, account: Option<&Account>) -> Result<RangeRead<'a>> {
         self.counters().ranges.inc();
         let mut started = match self.start_range(request)? {
-            Ok(answer) if answer.pair_bytes() <= SMALL_BYTES => return Ok(Ok(answer)),
+            StartedRange::Done(answer) if answer.pair_bytes() <= SMALL_BYTES => return Ok(RangeRead::Ready(answer)),
             started => started,
         };
 
         let mut ticket = Ticket::new(account);
-        Ok(Err(Box::pin(async move {
+        Ok(RangeRead::Pending(Box::pin(async move {
             loop {
                 let answer = match started {
-                    Ok(answer) => Some(answer),
-                    Err(long) => self.resume_range(request, long.0, long.1, &mut ticket).await?,
+                    StartedRange::Done(answer) => Some(answer),
+                    StartedRange::Long(long) => {
+                        let (scan, pin) = *long;
+                        self.resume_range(request, scan, pin, &mut ticket).await?
+                    }
                 };
                 if let Some(answer) = answer.and_then(|answer| answer.charged_to(&mut ticket)) {
                     return Ok(answer);
@@ -388,13 +398,13 @@ impl Member {
         let store = self.store();
         // The fast path: one key at the newest revision, with its value in memory.
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
-            return Ok(Ok(RangeAnswer::new(result, None, false, self.header(revision))));
+            return Ok(StartedRange::Done(RangeAnswer::new(result, None, false, self.header(revision))));
         }
 
         let pin = store.pin(request.revision)?;
         Ok(match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
-            Ok(result) => Ok(self.range_answer(request, result?, pin)),
-            Err(scan) => Err(Box::new((scan, pin))),
+            Ok(result) => StartedRange::Done(self.range_answer(request, result?, pin)),
+            Err(scan) => StartedRange::Long(Box::new((scan, pin))),
         })
     }
 

@@ -41,9 +41,9 @@ impl Visitor<'_> {
         let sent_majority = has_majority();
         let answers = self.visit(peers).await;
 
-        // A stopped member reads its log summary only once it meets another cluster, and knows whether it has a majority only once its
-        // peers answer. So the first round may change `has_majority()` from `None` (no summary) to `Some`, or change the value inside. In
-        // both cases send the profile again: the other cluster needs the summary and that value for its verdict before this member serves.
+        // This member's server has not started yet. The member reads its log summary only once it meets another cluster, and learns whether
+        // a majority of its own cluster runs only once its peers answer. If the first round has changed either, send the profile again: the
+        // other cluster needs both for its verdict before this member serves.
         if sent_majority == has_majority() { answers } else { self.visit(peers).await }
     }
 
@@ -83,8 +83,8 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
         return Ok(false);
     }
 
-    // Unknown peers prove nothing, because `initial-cluster` may date from before the cluster grew. So the member's own URLs decide, if it
-    // has stored them yet. Try the verdict file first, because the state is costly to open.
+    // `initial-cluster` may date from before the cluster grew, so the member's own URLs can still show that the directory is no copy. If it
+    // has not stored them yet, the unknown peers decide. Try the verdict file first, because the state is costly to open.
     let dir = directory::server(config);
     let own_urls = environment::try_blocking(move || {
         if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {

@@ -2,8 +2,9 @@
 //! fragments if its watch allows them.
 //!
 //! Its events come in *batches*, one for each revision. Two kinds of batch get a response of their own. A *long* batch is slow to encode,
-//! because the previous key-value pairs of its events must be read. A *large* batch is too big to hold in memory, so its events are read
-//! from the history while they are sent.
+//! because the previous key-value pairs of its events must be read. The events of a *large* batch are read from the history while they are
+//! sent, instead of being held in memory. A batch is large from the start if it is too big to hold. It can also become large later, for
+//! watches with `prev_kv`, if its previous pairs turn out too big or memory is short.
 
 use std::sync::Arc;
 
@@ -52,7 +53,7 @@ impl WatchAnswer {
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
         // A response with several batches never needs a reader, because `split_off_excess` keeps batches together only if all are cheap to
-        // encode. Streams share batches, so another stream may mark one of these as large later. It is still cheap to encode here.
+        // encode. That stays true even if another stream, which shares the batch, finds memory short and marks the batch as large.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
