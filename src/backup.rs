@@ -244,7 +244,7 @@ pub struct Status {
 pub struct Backups {
     /// Makes the backups, and tracks all tasks.
     maker: Arc<BackupMaker>,
-    /// Ships the log, and reports the store's health. `None` if the store is not shared and there are no continuous backups.
+    /// Ships the log, and reports the store's health. `None` if a single member has the store to itself and makes no continuous backups.
     supervisor: Option<Arc<Supervisor>>,
     executor: Executor,
 }
@@ -271,7 +271,8 @@ impl Backups {
 
         let now = environment::now();
         // The metrics need the time of the newest stored backup, and the schedule by which the next is expected. An object store may be
-        // slow to respond and must not block this thread, so a task lists it below, and calls `begin` again with the result.
+        // slow to respond and must not block this thread, so it counts as empty at first. A task below lists it, and calls `begin` again
+        // with the result.
         let is_remote = BackupLocation::is_object_store(&maker.config.dir);
         let stored = if is_remote { Vec::new() } else { maker.store.list()? };
         counters.backups.begin(now, newest(&stored, cluster_id, timeline, now));
@@ -317,7 +318,7 @@ impl Backups {
     /// because an etcd snapshot is not accepted as a backup.
     ///
     /// # Errors
-    /// The same errors as [`start`](Self::start).
+    /// The same errors as [`start`](Self::start); also `Config` if continuous backups are configured.
     pub fn of(client: Client, config: BackupConfig) -> Result<Backups> {
         if config.continuous.is_some() {
             return Err(Error::Config("continuous backups read the member's log, so they need `Backups::start`".into()));
@@ -330,7 +331,7 @@ impl Backups {
     /// # Errors
     /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub(crate) fn of_node(client: Client, mut config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
-        // `node.leads` is a function that tells whether the node leads. It is `None` on a client node, which runs no schedule. With
+        // `node.leads` is `Some` on every server, whether or not it leads, and `None` on a client node, which runs no schedule. With
         // continuous backups, only the leader reports an overdue backup. Without them every node lists the store, and the `Expectation`
         // decides which missing backups this node reports.
         let is_only_server = node.leads.is_some() && client.last_members().len() == 1;

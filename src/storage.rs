@@ -220,7 +220,7 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// The size of the files on disk, in bytes, including both generations during a rewrite but no reserves. Takes a few system calls.
+    /// The size of the files on disk, in bytes, without the reserve. During a rewrite, both generations count. Takes a few system calls.
     fn disk_bytes(&self) -> u64;
 
     /// The waste in the files, and the room on the disk. As cheap as [`disk_bytes`](Backend::disk_bytes).
@@ -267,9 +267,8 @@ pub trait Backend: Send + Sync + 'static {
     /// The same errors as when opening. The backend then stays unusable, and `reopen` may be retried.
     fn reopen(&self) -> Result<()>;
 
-    /// Tells the backend that the caller has verified its content after opening. Opening modifies the files, so the backend first makes a
-    /// copy of them if they may be damaged. This call deletes that copy. Without this call, closing the backend restores the files from the
-    /// copy.
+    /// Confirms that the caller has verified the backend's content after opening. Opening modifies the files, so files that may be damaged
+    /// are copied first. This call deletes that copy. Without this call, closing the backend restores the files from the copy.
     ///
     /// # Errors
     /// `Io` if this cannot be recorded durably. The store must not be modified then, because the next start would still restore the files.
@@ -291,8 +290,8 @@ pub trait Backend: Send + Sync + 'static {
     /// to, and removes its files when it is closed or dropped.
     ///
     /// # Errors
-    /// `Io`; the old store then remains current, although a restart may find the replacement active. After a shortage
-    /// of descriptors nothing has changed, and the call may be repeated.
+    /// `Io`; the old store then remains current, although a restart may open the replacement instead. After a shortage of descriptors
+    /// nothing has changed, and the call may be repeated.
     fn activate(&self) -> Result<()> {
         Err(Error::Failed("this storage cannot replace another".into()))
     }

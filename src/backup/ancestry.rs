@@ -43,6 +43,7 @@ impl Lineage {
             0 => is_cluster_unique || self.shares_member(earlier),
             id => id == self.point.timeline,
         };
+        // `order` compares the revision first, so by itself it would accept a point with a lower revision but a higher index.
         let is_earlier = earlier.point.order() <= self.point.order() && earlier.point.index <= self.point.index;
         earlier.point.cluster_id == self.point.cluster_id && is_same_timeline && is_earlier
     }
@@ -60,7 +61,8 @@ impl Lineage {
                 return self.shares_member(earlier) && other.order() <= own.order();
             }
             if own.timeline == 0 {
-                // If `other` has a lower revision but was made later, the cluster has probably started again, so require both orders.
+                // If `other` has a lower revision but was made later, the cluster has probably started again from empty. So `other` must be
+                // earlier both by `order` and by time.
                 return other.order() <= own.order() && other.created_ms <= own.created_ms;
             }
             // Only `earlier` lacks a timeline id. The general rule below decides.
@@ -124,9 +126,9 @@ impl Lineage {
 
 /// Whether a recovery has chosen the timeline with these `forks` over the point `other`.
 ///
-/// The rejected cluster may keep writing to the store until it learns of the decision. The decision covers the points that it writes
-/// meanwhile only if the operator has agreed to lose all that cluster's writes. Otherwise the decision reaches up to `surveyed_revision`,
-/// the last revision that the recovery saw. `decision` is 0 in a fork that no recovery has made.
+/// The rejected cluster may keep writing to the store until it learns of the decision. The decision covers those later points only if the
+/// operator has agreed to lose all writes of that cluster. Otherwise it covers the points up to `surveyed_revision`, the last revision that
+/// the recovery saw. `decision` is 0 in a fork that no recovery has made.
 pub(super) fn is_decided_over(forks: &[Fork], other: &TimelinePoint) -> bool {
     forks.iter().any(|fork| {
         // A point without a timeline id (0) matches any fork from its cluster.

@@ -49,7 +49,8 @@ pub struct LogInfo {
     pub segments: usize,
     /// Their total size in bytes.
     pub bytes: u64,
-    /// Whether the log is valid. A gap after the last backup counts as damage, and is found without reading the log.
+    /// Whether the log is valid. A gap that keeps every backup from reaching the end of the log counts as damage, and is found without
+    /// reading the log.
     pub soundness: Soundness,
 }
 
@@ -82,7 +83,7 @@ impl Listing {
             Ok(listing)
         };
         let is_damaged = |log: &LogInfo| matches!(log.soundness, Soundness::Damaged(_));
-        // A store that changes during the listing may only seem faulty. So if the last closure reports a fault and the backups have changed
+        // A store that changes during the listing may only seem faulty. So if the listing shows a fault and the backups have changed
         // meanwhile, `conclude` calls `read` again with a fresh catalog.
         Catalog::read_ends(store)?.conclude(store, read, |listing| listing.restorable.is_err() || listing.logs.iter().any(is_damaged))
     }
@@ -188,8 +189,8 @@ impl LogInfo {
         // `continued` succeeds if the backup's chain reaches the end of the timeline. The backups are ordered oldest first.
         let first_revision = backups.iter().find(|base| choice::continued(catalog, base).is_ok()).map(|base| base.revision);
         let is_in_archive = |backup: &BackupInfo| store.open(&backup.name).is_err_and(|error| is_archived(&error));
-        // `None` means that the timeline has no readable backup. A backup without a lineage may be the timeline's, so the first two arms
-        // look for such a backup that is only archived or encrypted. Otherwise the log is damaged if no backup leads to its end.
+        // `None` means that the timeline has no readable backup. But any backup without a lineage may belong to it, so the log is not
+        // called damaged if such a backup is merely archived or encrypted. Otherwise the log is damaged if no backup leads to its end.
         let soundness = match backups.last().map(|newest| choice::continued(catalog, newest)) {
             None if catalog.backups.iter().filter(|backup| backup.lineage.is_none()).any(is_in_archive) => Soundness::Archived,
             None if catalog.backups.iter().any(|backup| backup.is_encrypted() && backup.lineage.is_none()) => {

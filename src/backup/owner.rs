@@ -14,14 +14,15 @@ use crate::telemetry::status::unix_ms;
 /// killed.
 const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The owner of a directory that is about to be written. It has an effect only if this process runs as root and the owner is another user.
+/// The owner of a directory that is about to be written. Its methods change nothing unless this process runs as root and the owner is
+/// another user.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner {
     /// The user and the group; `None` if there is nothing to change.
     ids: Option<(u32, u32)>,
     /// The topmost directory of the path that did not exist yet; `None` if the whole path existed.
     missing: Option<PathBuf>,
-    /// Files that root owns, and that were last modified before this Unix time, keep their owner.
+    /// A Unix time in seconds. Root's files that were last modified before it keep their owner.
     since: i64,
 }
 
@@ -54,6 +55,7 @@ impl Owner {
         self.try_give(path);
     }
 
+    /// As `give`, but returns false after a failure.
     fn try_give(&self, path: &Path) -> bool {
         if let Some((user, group)) = self.ids
             && path.symlink_metadata().is_ok()
@@ -78,8 +80,8 @@ impl Owner {
 pub(crate) struct OwnerKeeper(Vec<(Owner, PathBuf)>);
 
 impl OwnerKeeper {
-    /// Adds `dir`, unless root owns `marker`. The marker is a path that the server creates. If root owns it, the server usually runs as
-    /// root, and nothing has to be handed over.
+    /// Adds `dir`, unless root owns `dir` or `marker`. The marker is a path that the server creates. If root owns the marker, the server
+    /// usually runs as root, and nothing has to be handed over.
     pub fn add(&mut self, marker: &Path, dir: &Path) {
         let owner = Owner::of(marker);
         let target = Owner::of(dir);
@@ -94,6 +96,7 @@ impl OwnerKeeper {
         self.0.push((Owner { since, ..target.clone() }, target.missing.unwrap_or_else(|| files::resolved(dir))));
     }
 
+    /// Hands over new files every `KEEP_INTERVAL`, until the future is dropped.
     pub async fn run(&self) -> Infallible {
         let mut dirs = self.0.clone();
         while !dirs.is_empty() {

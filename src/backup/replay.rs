@@ -69,8 +69,8 @@ impl RestorePlan {
         mut restore: impl FnMut(RestorePlan) -> Result<T>,
     ) -> Result<T> {
         let attempt = |catalog| restore(RestorePlan::new(store.clone(), catalog, source, options)?);
-        // After an error that pruning may have caused, `conclude` repeats the attempt if the store's backups have changed. The last
-        // argument says that no successful result needs a repetition.
+        // After an error that pruning may have caused, `conclude` repeats the attempt if the store's backups have changed. A successful
+        // attempt is never repeated (`|_| false`).
         Catalog::read_ends(&**store)?.conclude(&**store, attempt, |_| false)
     }
 
@@ -96,8 +96,8 @@ impl RestorePlan {
 
         // With a key, only encrypted backups are chosen, because anyone who can write to the store could forge a plain one.
         let has_key = store.keys().encrypts();
-        // `planned_index` is set if a server restores by itself, or for a recovery. It is the last entry that the store had when that
-        // restore was planned.
+        // `planned_index` is set only for an automatic restore or a recovery. It is the last log index that the store had when that restore
+        // was planned.
         let chosen = match (&named, options.to_revision, options.planned_index) {
             (None, Some(revision), _) => choice::at_revision(&catalog, revision, has_key),
             // The latest state of this deployment, ignoring the backups of copies that have run on other machines.
@@ -153,7 +153,7 @@ impl RestorePlan {
     /// # Errors
     /// `Corrupt` or `Format`, with the name of an object; `Config` if the log ends before the wanted revision; `Io`.
     pub fn replay(&self, state: &OfflineState, header: &mut Header, options: &RestoreOptions) -> Result<usize> {
-        // The beginning of the backup is unreadable.
+        // Without a lineage, the backup's timeline is unknown, and so is the log that follows it.
         if self.chain.base.lineage.is_none() {
             return Err(Error::Config(Refusal::Unreadable(self.chain.base.clone().into()).explain(&*self.store)));
         }
@@ -258,7 +258,7 @@ impl RestorePlan {
     fn unreachable(&self, wanted: i64, reached: i64) -> Error {
         let mut chain = self.chain.clone();
         chain.end.revision = reached;
-        // The log has a gap if the index of the timeline's last shipped entry is beyond the end of the chain.
+        // The log has a gap if the index of the timeline's last shipped entry (`end().0`) is beyond the end of the chain.
         let is_gap = self.catalog.logs.get(&chain.end.key()).is_some_and(|log| log.end().0 > chain.end.index);
         let cause = if is_gap {
             choice::gap_after(&self.catalog, chain).explain(&*self.store)
@@ -304,7 +304,8 @@ fn diverged(store: &dyn BackupStore, stored: &StoredSegment) -> Error {
     Error::Corrupt { path: store.path(&stored.name()), offset: None, what }
 }
 
-/// Passes each segment with its decoded entries to `consume`, in order, as long as that returns true.
+/// Passes each segment with its decoded entries to `consume`, in order, until `consume` returns false or an error. A segment that cannot be
+/// read is passed as an `Err`, for `consume` to handle.
 pub(super) fn read_ahead(
     store: &dyn BackupStore,
     segments: &[StoredSegment],

@@ -1,4 +1,5 @@
-//! The command `quorate embed`. It has no arguments; `embed::config` parses the variables that its help lists.
+//! The command `quorate embed`. It takes no arguments, only environment variables. This module lists them for the help; `embed::config`
+//! parses them.
 
 use clap::Command;
 

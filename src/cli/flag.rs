@@ -51,8 +51,8 @@ pub(super) enum FlagEffect<T> {
 pub(super) struct Flag<T> {
     pub name: &'static str,
     pub kind: ValueKind,
-    /// The default, as it would be written on the command line. Some parsers replace an empty value with a fixed default, such as
-    /// `http://localhost:2379`. This field then holds that default, not the empty string.
+    /// The default, as it would be written on the command line. If the flag's parser replaces an empty value with a fixed one, such as
+    /// `http://localhost:2379`, this field holds the fixed value.
     pub default: &'static str,
     /// The help text. It is empty for a flag that the help does not describe.
     pub help: &'static str,
@@ -79,7 +79,7 @@ macro_rules! set {
 }
 pub(super) use set;
 
-/// Declares flags that have no help text, grouped by effect, type and default.
+/// Declares flags that have no help text, in groups of the form `effect, kind, "default": "name" "name";`.
 macro_rules! undescribed {
     ($($effect:expr, $kind:expr, $default:literal: $($name:literal)+;)*) => {
         &[$($(Flag { name: $name, kind: $kind, default: $default, help: "", group: "", effect: $effect }),+),*]

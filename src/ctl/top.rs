@@ -30,8 +30,8 @@ const ROWS_MAX: usize = 15;
 /// How long a member may take to respond after the end of its sample.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A script that runs etcdctl in a loop has a new port each time. So *brief* connections, those with no watch and at most
-/// [`BRIEF_REQUESTS_MAX`] requests, share a row if at least [`BRIEF_CONNECTIONS_MIN`] of them have the same IP address and name.
+/// A connection is *brief* if it has no watch and at most this many requests. A script that runs etcdctl in a loop makes many of those,
+/// each from a new port. So brief connections share a row if at least [`BRIEF_CONNECTIONS_MIN`] of them have the same IP address and name.
 const BRIEF_REQUESTS_MAX: u64 = 3;
 const BRIEF_CONNECTIONS_MIN: usize = 3;
 
@@ -167,7 +167,7 @@ fn share(load: &Load, total: &Load) -> u128 {
     of(load.weight(), total.weight()).max(of(load.time_us, total.time_us))
 }
 
-/// The IP address and name of a connection that has made only a few requests.
+/// The IP address and name of a brief connection; `None` for any other.
 fn brief_source(client: &ClientLoad) -> Option<(&str, &str)> {
     let load = client.load?;
     let (ip, _port) = client.address.rsplit_once(':')?;

@@ -2,7 +2,8 @@
 //! the write is proposed, because once it is in the log, every member has to apply it.
 //!
 //! The *ceiling* is the setting `memory-ceiling`. A write whose memory would exceed it is refused. Otherwise a write with a large result
-//! waits until the memory pool for clients has room for that result.
+//! waits until the memory pool for clients has room for that result. The *bound* is a limit on the memory of the state: it is derived from
+//! the ceiling, and the store counts as full once the state reaches it.
 
 use super::Member;
 use super::memory::deletion_bytes;
@@ -20,7 +21,8 @@ const SMALLER_RESULT: &str = "ask for fewer keys, or leave out prev_kv";
 const SMALLER_DELETE: &str = "delete smaller ranges, and compact the history after each";
 
 impl Member {
-    /// Waits for the memory of a Txn's result. A small result does not wait, and gets `None`.
+    /// Reserves the memory for a Txn's result, and waits for it if necessary. Returns `None`, without waiting, if the result is small or
+    /// the Txn will be refused later as invalid or not permitted.
     ///
     /// # Errors
     /// A refusal if the result would exceed the ceiling, or if too many requests are already waiting for memory.
@@ -33,23 +35,21 @@ impl Member {
         }
 
         let store = self.store();
-        // `estimate` counts the keys only up to a small limit. If there are few, measure on this thread, and otherwise on the blocking
-        // pool.
+        // `estimate` returns `None` if the Txn covers more than a few keys. Such a Txn is measured on the blocking pool.
         let is_quick_to_measure = store.estimate(|estimate| estimate.add_txn(request)).is_some();
         let bytes = if is_quick_to_measure {
             result_bytes(request, &store, &Allowance::default())?
         } else {
             let request = request.clone();
             let measure = move |allowance: &Allowance| {
-                // `long_reads` interrupts a read that has used up its allowance, and calls it again in a *turn* on the pool. The
-                // measurement cannot resume, so lift the allowance in that turn, and run to the end.
+                // `long_reads` interrupts a read that has used up its allowance, and calls it again once it has a *turn*, one of a few
+                // permits. The measurement would start over after each interruption, so in a turn it runs without a limit.
                 allowance.lift_in_turn();
                 result_bytes(&request, &store, allowance)
             };
             self.long_reads.run(measure).await?
         };
-        // The measurement ignores revision filters. If the Txn has one, `bytes` may be far too high, so do not refuse the Txn because of
-        // it.
+        // The measurement ignores revision filters. If the Txn has one, `bytes` may be far too high to justify a refusal.
         if !has_filter(request) {
             account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
         }
@@ -81,8 +81,8 @@ impl Member {
         self.store().keys_in(&KeyRange::new(&request.key, &request.range_end))
     }
 
-    /// Refuses a write if deleting `keys` keys would exceed the ceiling. The keys are counted only if the store has reached its bound on
-    /// memory (`is_full`).
+    /// Refuses a write if deleting `keys` keys would exceed the ceiling. The write passes, and `keys` is not called, if no ceiling is set
+    /// or the store is below its bound.
     fn check_deleted_keys(&self, keys: impl FnOnce() -> usize) -> Result<()> {
         let memory = &self.options.budget.memory;
         if memory.ceiling.as_ref().is_none_or(|ceiling| !ceiling.is_full()) {

@@ -135,7 +135,7 @@ impl StateMachine {
             let is_full = tally.pair_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
             let outcome = if is_full && reads(command) { Err(ApplyError::TooManyRequests) } else { apply(command, &mut tally)? };
 
-            // If this member has proposed the command, it may have claimed the response under the command's id.
+            // Store the response if this member has claimed it under the command's id. Otherwise `offer` does nothing.
             if command.id != 0
                 && let Ok(reply) = &outcome
             {
@@ -369,7 +369,8 @@ impl StateMachine {
         pause: Pause<'_>,
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
-        // No marker id gets here, so an id other than 0 is some member's claim.
+        // `FROM_ETCD`, the only marker that a Txn or DeleteRange can have, does not get here. So any id other than 0 is some member's
+        // claim.
         let is_claimed_elsewhere = id != 0 && !self.claims.contains(id);
         let bytes_max = if is_claimed_elsewhere { UNCLAIMED_BYTES_MAX } else { usize::MAX };
         let before = tally.pair_bytes;
@@ -428,6 +429,7 @@ impl StateMachine {
         Ok(Reply::LeaseGrant(LeaseGrantResponse { header: self.header(), id, ttl, error: String::new() }))
     }
 
+    /// Deletes the keys of a lease in one revision, and then the lease. The keys are fetched from the lessor in steps of `STEP_KEYS`.
     fn revoke(&self, id: i64, tally: &mut Tally, pause: Pause<'_>) -> Result<Reply> {
         let keys = self.write(tally, pause, |writer, _| {
             let mut last = None;
@@ -503,7 +505,8 @@ pub(crate) struct Applier {
 
 /// A snapshot, as openraft passes it around.
 pub(crate) enum SnapshotHandle {
-    /// The state on disk. This variant costs nothing to create, and only shows openraft how much of the log is no longer needed.
+    /// The state on disk. This variant has no content, and costs nothing to create. It shows openraft how much of the log is no longer
+    /// needed, and stands in for the snapshot of an unusable state.
     Durable,
     /// The start of a snapshot to be sent.
     Outgoing(Box<SnapshotStart>),

@@ -77,7 +77,7 @@ pub(crate) struct Progress {
     pub write_refusal: Option<(String, String)>,
 }
 
-/// Carries out the `confirmed` plan, and [follows](follow) it. `watch` must have been started when the plan was made.
+/// Carries out the `confirmed` plan, and [waits](follow) for the resulting cluster. `watch` must have been started when the plan was made.
 ///
 /// # Errors
 /// `Ineligible` if the plan needs a choice or no longer holds, or if the cluster still runs; any error of the transport or of [`follow`].
@@ -139,7 +139,8 @@ fn is_transient(err: &Error) -> bool {
     }
 }
 
-/// Waits until the cluster serves, and has either completed its work or stopped making progress.
+/// Waits until the cluster serves, and has either completed its work or stopped making progress. Both count as success; `Progress::pending`
+/// describes any work that is left.
 ///
 /// # Errors
 /// - `Failed` if the cluster has found writes that the plan did not cover.
@@ -184,8 +185,8 @@ pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> 
     }
 }
 
-/// Whether to wait for a node that still tells its host not to write. A timeout is only logged: the recovery has had its effect, and the
-/// cause, such as a full disk, has a remedy of its own.
+/// Whether to wait for a node that still tells its host not to write. Returns false once `WRITES_TIMEOUT` has passed since `completed_at`.
+/// That timeout is only logged: the recovery has had its effect, and the cause, such as a full disk, has a remedy of its own.
 fn awaits_writes(progress: &Progress, completed_at: Instant) -> bool {
     let Some((node, reason)) = &progress.write_refusal else { return false };
 

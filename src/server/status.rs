@@ -1,4 +1,5 @@
-//! A member's [status](crate::telemetry::status): follows its health over time, and queries the other members at their peer ports.
+//! A member's [status](crate::telemetry::status): samples its health and load periodically and, when the status is requested, queries the
+//! other members at their peer ports.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -88,8 +89,8 @@ impl MemberStatus {
         WriteAccess::update(&mut lock(&self.access), refusal).clone()
     }
 
-    /// The write access to report. A standalone member reports its `own`. An embedded node probes the cluster periodically, and its host
-    /// relies on the result, so a node's member reports the `probed` access.
+    /// The write access to report. An embedded node probes the cluster periodically, and its host relies on the result, so a node's member
+    /// reports that `probed` access. Without a probe result, as in a standalone member, the member reports its `own`.
     ///
     /// There is one exception, because the probes tolerate a short outage. The member reports its own access if the probes still succeed,
     /// the member refuses writes, and the node sends its requests to this member rather than to other servers.

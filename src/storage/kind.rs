@@ -24,7 +24,7 @@ pub(crate) const NODE_SERVER: &str = "server";
 
 const RESTORE_NODE: &str = "run `quorate restore FILE --node`, or `quorate import ETCD_DIR --node`, with the node's variables";
 
-/// The owner of a data directory.
+/// The kind of a data directory, by the program whose data it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirKind {
     /// The directory is missing, or holds no data of the other kinds.
@@ -57,7 +57,8 @@ fn refused(dir: &Path, what: impl Into<String>) -> Error {
     Error::Format { path: dir.to_owned(), what: what.into() }
 }
 
-/// Refuses a node's directory, and only warns if it holds a member as well. `remedy` names the command to use for a node.
+/// Refuses a node's directory. A directory that holds both a node and a member passes with a warning. `remedy` names the command to use for
+/// a node.
 ///
 /// # Errors
 /// `Format`.

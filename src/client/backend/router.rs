@@ -45,8 +45,8 @@ pub(in crate::client) struct Route {
     /// The other servers.
     pub remote: RemoteBackend,
     /// A client of all servers, which tries this node's own server first, over a socket. The node's local endpoint forwards some calls
-    /// without decoding them. Those calls use this client, because an in-process call needs a decoded request. `None` if, and only if, the
-    /// store is an external etcd.
+    /// without decoding them. Those calls use this client, because an in-process call needs a decoded request. `None` until the first
+    /// `set_remote`, and afterwards only if the store is an external etcd.
     own_first: Option<RemoteBackend>,
     /// Cancelled when the router switches to another route.
     pub replaced: CancellationToken,
@@ -56,8 +56,8 @@ impl Route {
     /// The member in this process, if calls go to it.
     pub fn local(&self) -> Option<&LocalBackend> {
         let local = self.member.as_ref()?;
-        // Bypass a member that is being removed from the cluster, if another server is known. The second closure of `inspect` answers for a
-        // member that is gone.
+        // Bypass a member that is being removed from the cluster, if another server is known. A member that has already been dropped does
+        // not count as leaving (`|_| false`).
         let is_leaving = local.inspect(|api| api.member.membership.is_leaving(), |_| false) && self.remote.has_endpoints();
         (self.uses_member && !is_leaving).then_some(local)
     }
@@ -89,7 +89,8 @@ impl Route {
 }
 
 impl Router {
-    /// Routes calls to a remote client, whose runtime also runs the timers. Returns `None` for any other client.
+    /// Creates a router that sends all calls to `remote`, and runs its timers on the runtime of `remote`. Returns `None` if that is not a
+    /// remote client.
     pub fn new(remote: &Client, restarts_member: bool) -> Option<Arc<Router>> {
         let ClientBackend::Remote(remote) = &remote.backend else { return None };
         let route = Route { member: None, uses_member: false, remote: remote.clone(), own_first: None, replaced: CancellationToken::new() };

@@ -1,9 +1,9 @@
 //! Keeps a mirror readable while its node's member is stopped.
 //!
-//! A mirror may read the store of the member in this process, instead of a copy. That member can stop while the node keeps running, and
-//! there may be no other server to fetch the keys from, as during a recovery. So the mirror copies the keys from the stopped member, which
-//! closes its files only afterwards. The copy is not updated: the mirror's follower task replaces it as soon as there is another source of
-//! the keys.
+//! If a member runs in this process, a mirror can read that member's store instead of keeping a copy. That member can stop while the node
+//! keeps running, and there may be no other server to fetch the keys from, as during a recovery. So the mirror copies the keys from the
+//! stopped member, switches to the copy, and waits for the reads in progress. Only then does the member close its files. The copy is not
+//! updated: the mirror's follower task replaces it as soon as there is another source of the keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,8 +32,8 @@ impl StoreReader for Shared {
         }
 
         if is_member(&read(&self.source)) {
-            // `is_member` is checked again at the switch, because the mirror may get another source during the copying. The 0 means that no
-            // access check has yet allowed a proxy to show the copy.
+            // `is_member` is checked again at the switch, because the mirror may get another source during the copying. The 0 is the
+            // revision up to which a proxy may show the copy to any caller: no access check has been made yet.
             match self.copy_from(member) {
                 Ok(replica) => drop(self.install_if(MirrorSource::Copy(LocalCopy::new(replica, 0)), Switch::IfCaughtUp, is_member)),
                 Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(MirrorSource::TooLarge, Switch::Forced, is_member)),
@@ -51,6 +51,7 @@ impl StoreReader for Shared {
 }
 
 impl Shared {
+    /// Copies the mirrored prefixes at the member's newest revision.
     fn copy_from(&self, member: &LocalBackend) -> Result<Replica> {
         let pin = self.readable_store(member)?.pin(0)?;
         let mut loader = ReplicaLoader::new(self.bytes_max)?;

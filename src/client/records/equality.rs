@@ -32,7 +32,8 @@ pub(super) fn is_equal<T: Serialize + DeserializeOwned>(old: &[u8], new: &[u8]) 
         return false;
     }
 
-    // Only some order differs. Find out whether the type keeps it.
+    // Only some order differs. Find out whether the type keeps it. The values are equal as soon as one attempt has seen all the differing
+    // orders change. A round trip that fails, or changes the content, is no evidence and is left out.
     let round_trip = || serde_json::from_slice::<T>(new).and_then(|value| serde_json::to_vec(&value)).ok();
     ROUND_TRIPS.into_iter().any(|count| {
         let encodings: Vec<_> = (0..count).filter_map(|_| round_trip()).collect();

@@ -88,7 +88,7 @@ struct WatchStream {
 struct SharedEngine {
     engine: Mutex<Engine>,
     has_work: Notify,
-    /// The first failure since the last response.
+    /// The time of the first failure since the last response.
     failed_at: Mutex<Option<Instant>>,
 }
 
@@ -119,7 +119,8 @@ impl RemoteBackend {
         [&caller, &None].into_iter().filter_map(failed_at).any(|since| since.elapsed() >= CUT_OFF_AFTER)
     }
 
-    /// Starts or continues a watch. If `is_notified` is set, it gets a progress notification every few seconds while the store changes.
+    /// Starts or continues a watch. If `is_notified` is set, the watch gets a progress notification every few seconds while the store
+    /// changes.
     pub(in crate::client) fn watch(&self, cursor: Cursor, is_notified: bool) -> RemoteWatch {
         let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
         let mut streams = lock(&self.shared.watch_streams.0);
@@ -338,7 +339,8 @@ impl Driver {
                 if !engine.is_active() {
                     return StreamEnd::Closed;
                 }
-                // An idle stream is normally silent. So keep restarting the timeout, unless the member has yet to confirm a watch.
+                // An idle stream normally receives nothing. So keep restarting `CREATE_TIMEOUT`, unless the member has yet to confirm a
+                // watch.
                 if !engine.is_creating() {
                     activity.record();
                 }
@@ -355,7 +357,7 @@ impl Driver {
                 (engine.is_creating(), engine.deadline())
             };
 
-            // Wake up to repeat a progress request, or when the member's confirmation is overdue.
+            // Wake up to repeat a progress request (`retry_at`), or when the member's confirmation of a watch is overdue (`silent_at`).
             let is_blocked = requests.capacity() == 0;
             let silent_at = if is_creating { activity.last().map(|last| last + CREATE_TIMEOUT) } else { None };
             // A progress request cannot be repeated while the queue is full, or once it is closed because the call is ending.
@@ -461,8 +463,8 @@ impl Driver {
                 let send = |to, request| async move { kv(to).range(request).await };
                 match remote.attempt(methods::RANGE.kind, connection, &request, Instant::now() + PROBE_TIMEOUT, send).await {
                     Ok(Ok(response)) => remote.note_revision(&response.header),
-                    // An inner error allows trying another member. The failed attempt has discarded this connection, so `range` repeats the
-                    // read at another member. Any result from there other than a transient error shows that this member is at fault.
+                    // An inner error means that another member may succeed. The failed attempt has discarded this connection, so `range`
+                    // repeats the read at another member. Unless that read fails with a transient error, the stream's member is at fault.
                     Ok(Err(err)) if !remote.range(request, usize::MAX).await.is_err_and(|err| err.is_transient()) => {
                         tracing::warn!(endpoint = %connection.destination, error = %err, "a member has fallen behind the store; moving its watches");
                         if let Some(answering) = remote.destination().filter(|answering| *answering != connection.destination) {
@@ -470,6 +472,7 @@ impl Driver {
                         }
                         return StreamEnd::Closed;
                     }
+                    // The read fails everywhere, or its error is final. Moving the stream would not help.
                     Ok(Err(_)) | Err(_) => {}
                 }
             }

@@ -43,8 +43,9 @@ impl Fitness {
                 self.announce();
             }
 
-            // Each of these is a progress counter, or `None` while the disk is idle. A counter that stays the same indicates a stall.
-            // `state_at` grows once per turn of the background writer's loop, and `state_progress` also grows within a turn.
+            // The next three values are progress counters, each `None` while its writer is idle. A counter that stays the same indicates a
+            // stall. `state_at` grows once per iteration of the background writer's loop, and `state_progress` also grows within an
+            // iteration.
             let log_at = self.ctx.wal.waits_at();
             let state_at = self.background.current_turn();
             let state_progress = self.background.progress();
@@ -65,8 +66,8 @@ impl Fitness {
     }
 
     fn findings(&self) -> Findings {
-        // The leader's condition lists the followers that respond but acknowledge no entries. If it lists this member, which has no problem
-        // of its own, then the leader's entries are not arriving.
+        // The leader's condition lists the followers that respond but acknowledge no entries. If it lists this member although this member
+        // has no problem of its own, the member is *starved*: the leader's entries are not arriving.
         let is_stalled = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
         Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_stalled && self.problem() == Problem::None }
     }
@@ -112,8 +113,8 @@ impl Fitness {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;
         if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
-            // A snapshot is in flight. A link without peer streams, which has no round-trip time, reports no progress. On such a link the
-            // snapshot always counts as progressing.
+            // A snapshot is in flight. Only peer streams report the progress of a transfer. So if the link has none (`round_trip` is
+            // `None`), assume that the snapshot is progressing.
             return link.round_trip().is_none() || link.has_transferred_within(timeout);
         }
         link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)

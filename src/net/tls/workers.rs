@@ -1,7 +1,7 @@
 //! The threads on which an acceptor runs handshakes.
 //!
-//! Anyone can make a listener sign and verify, so that work must not share a thread with Raft or with open connections. Nor does it share
-//! the runtime's blocking pool, where a peer's handshake would wait behind long reads.
+//! Anyone can make a listener sign and verify, so that work must not share a thread with Raft or with open connections. Nor does that work
+//! use the runtime's blocking pool, where a peer's handshake would wait behind long reads.
 //!
 //! # Invariants
 //! - Jobs run in order, and a job whose caller has given up is skipped. The queue is therefore bounded by the handshakes in progress.
@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::util::sync::lock;
 
-/// Maximum threads of one acceptor. It also gets at most half of the processors.
+/// Maximum threads of one acceptor. Within this limit, an acceptor gets one thread for every two processors, and at least one.
 pub(super) const THREADS_MAX: usize = 4;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -59,6 +59,8 @@ impl Wake for Wakeup {
 }
 
 impl Workers {
+    /// Runs a job on the workers, and returns its output.
+    ///
     /// # Errors
     /// If no thread can be started, or if the job panics.
     pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
@@ -77,7 +79,8 @@ impl Workers {
         slot.insert(started).jobs.send(job).map_err(|_| io::Error::other("the threads for handshakes have ended"))
     }
 
-    /// Polls a future once on the workers. Returns its output, or the future itself, to be polled again once `wakeup` is notified.
+    /// Polls a future once on the workers. Returns `Break` with its output, or `Continue` with the pending future, which the caller polls
+    /// again once `wakeup` is notified.
     ///
     /// # Errors
     /// As [`run`](Self::run).

@@ -14,7 +14,8 @@
 //! restore adds a fork from its parent in front of the parent's own forks.
 //!
 //! The table gives each fork's position and `ForkKind`: `Restore` for an operator's claim, `Automatic` for a claim without an operator, and
-//! `Copy` for no claim. The *stated family* is the part of the family that an operator has vouched for.
+//! `Copy` for no claim. The *stated family* is the part of the family that an operator has vouched for: it excludes the claims that an
+//! automatic restore has made or inherited.
 //!
 //! ```text
 //! cluster   forks, newest first                                      family    stated family
@@ -90,7 +91,7 @@ impl Fork {
     }
 
     /// Returns this claim in the form in which a new timeline inherits it. If B claims A, and C replaces B without containing B's writes,
-    /// then C claims A too.
+    /// then C claims A too. (In the module's example C does contain B's writes, so it keeps B's fork unchanged.)
     ///
     /// Consent to lose all of A's writes carries over. Consent to lose only A's *suffix*, the writes that B lacked, does not, because C may
     /// lack more than that suffix.
@@ -108,8 +109,8 @@ impl Fork {
     /// otherwise the later position is.
     fn merged(self, other: Fork) -> Fork {
         let further = std::cmp::max_by_key(other, self, |fork| (fork.is_ancestor, fork.term, fork.index));
-        // `consent` is compared as a number, which rises from `Unclaimed` over `None` and `LostSuffix` to `All`. `surveyed_revision` is the
-        // last revision that a recovery has seen. `covers_later_terms` extends `LostSuffix` to the writes of later Raft terms.
+        // `consent` is compared as a number, in the rising order `Unclaimed`, `None`, `LostSuffix`, `All`. `surveyed_revision` is the last
+        // revision that a recovery has seen. `covers_later_terms` extends `LostSuffix` to the writes of later Raft terms.
         Fork {
             consent: self.consent.max(other.consent),
             decision: self.decision.max(other.decision),
@@ -178,7 +179,7 @@ pub(crate) fn are_related(first: impl IntoIterator<Item = u64>, second: impl Int
     first.into_iter().any(|id| second.contains(&id))
 }
 
-/// Withdraws the claim of each fork for which `is_meant` holds.
+/// Withdraws the claim of each fork that `is_meant` selects, which makes it a `Copy`.
 pub(crate) fn disclaim(forks: &mut [Fork], is_meant: impl Fn(&Fork) -> bool) {
     for fork in forks.iter_mut().filter(|fork| is_meant(fork)) {
         fork.set_consent(Consent::Unclaimed);

@@ -1,7 +1,8 @@
 //! `quorate cluster recover`: the plan of a [recovery](crate::recovery), and the transport through which the [driver] reaches the members.
 //!
 //! The command asks each member for its *inventory* of *sources*: copies of data from which the member could rebuild the cluster. The plan
-//! groups the sources into *sides*, one per version of the data.
+//! groups the sources into *sides*, one per version of the data. A *process* is the program at a peer URL, which need not be running a
+//! member: the member may be starting, or may have been removed.
 //!
 //! The *order* to keep a side goes to the *holder*, the member with that side's newest data:
 //! - `Keep`, if the side has a quorum.
@@ -79,7 +80,8 @@ impl ClusterAdmin {
 
     /// Asks all processes for their sources.
     async fn survey_sources(&self, without_backups: bool) -> Result<Vec<Answer>, String> {
-        // Survey with the normal timeout first, so that a hung member does not delay the command by the longer `ORDER_TIMEOUT`.
+        // Find the processes that answer with a plain survey first, which has the normal timeout, so that a hung member does not delay the
+        // command by the longer `ORDER_TIMEOUT`.
         let present = self.survey(None).await;
         let mut request = SurveyRequest { with_sources: true, knows_timelines: true, without_backups, damaged: Vec::new() };
         let mut answers = self.ask_for_sources(&present, &request).await?;
@@ -233,8 +235,8 @@ impl Transport for Members<'_> {
         // could hold a write.
         let needs_no_wait = |answer: &Answer| match answer.running() {
             Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
-            // A member closes its port while it switches clusters, so a silent member is still awaited if it answered before the order. A
-            // process that answers without running a member is awaited too.
+            // Without a running member, only a process that is silent now and was silent before the order needs no wait. One that answered
+            // then may only have closed its port to switch clusters.
             None => answer.state.is_err() && !answer.peer.is_among(present),
         };
         let awaited: Vec<Peer> = answers.iter().filter(|answer| !needs_no_wait(answer)).map(|answer| answer.peer.clone()).collect();
@@ -260,7 +262,7 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
     let is_in_majority = running.is_some() && evidence_of_quorum(cluster_id, all).is_some();
 
     let mut sources = match (&answer.details.inventory, running) {
-        // The source named `MEMBER` is the member's current data.
+        // An inventory lists the member's current data as the source named `MEMBER`.
         (Some(found), _) => found.sources.clone(),
         // Release 0.1.4, or a member without `initial-cluster-state=auto`, sends no inventory. Its only source is its current data.
         (None, Some(member)) => {

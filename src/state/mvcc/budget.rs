@@ -19,7 +19,7 @@ pub(super) const PAIRS_UNMEASURED: usize = 32;
 /// outcome of apply.
 pub(super) const PAIR_OVERHEAD_BYTES: usize = 96;
 
-/// The maximum cost of evaluating one Txn: visiting a key costs 1, and reading a record costs [`READ_COST`]. This is about a second of
+/// The maximum cost of evaluating one Txn: one visit to a key costs 1, and reading a record costs [`READ_COST`]. This is about a second of
 /// work; a Txn that needs more is refused as having too many operations before it has changed anything. All members evaluate the Txn at the
 /// same log position, so all of them refuse it.
 pub(super) const WORK_MAX: usize = 8 << 20;
@@ -27,11 +27,11 @@ pub(super) const WORK_MAX: usize = 8 << 20;
 /// The cost of reading a record, in addition to the cost of visiting its key.
 pub(super) const READ_COST: usize = 8;
 
-/// The cost of a key that a range finds. A Txn visits it up to three times: to count the pairs of the response, to measure them, and to
-/// execute the range.
+/// The total cost of a key that a range finds, because a Txn visits that key up to three times: to count the pairs of the response, to
+/// measure them, and to execute the range.
 pub(super) const VISIT_COST: usize = 3;
 
-/// The work and response bytes that one Txn may still use.
+/// The work and response bytes that one Txn or DeleteRange may still use.
 pub(super) struct Budget {
     work: usize,
     bytes: usize,

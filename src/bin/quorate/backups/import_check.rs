@@ -4,7 +4,7 @@ use indicatif::BinaryBytes;
 use quorate::backup::ImportCheck;
 use serde_json::json;
 
-/// The result of checking a directory, and the settings that a server would refuse or ignore.
+/// The result of checking etcd's data directory, and those of etcd's settings that a quorate server would refuse or ignore.
 pub struct Report {
     pub check: ImportCheck,
     pub refused_settings: Vec<String>,

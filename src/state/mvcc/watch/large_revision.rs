@@ -1,4 +1,4 @@
-//! The events of one revision that are too large to hold, read from the history while they are sent.
+//! Reads the events of one revision from the history while they are sent, if together they are too large to hold in memory.
 //!
 //! A response begins with its length, so the revision is visited twice: once for the sizes, and once for the bytes.
 //!
@@ -25,6 +25,7 @@ pub(crate) struct LargeRevision {
     range: KeyRange,
     filter: EventFilter,
     prev_kv: bool,
+    /// The next record to visit. Only `sub` advances.
     next: Revision,
 }
 
@@ -37,16 +38,17 @@ pub(crate) struct EventSizes {
 
 impl LargeRevision {
     pub(super) fn new(store: &Arc<Store>, revision: i64, range: KeyRange, filter: EventFilter, prev_kv: bool) -> LargeRevision {
-        // As in etcd, the events at the compacted revision have no previous pairs.
+        // As in etcd, the events at the compacted revision have no previous pairs. `revisions().1` is the compacted revision.
         let prev_kv = prev_kv && store.revisions().1 < revision;
         LargeRevision { store: store.clone(), range, filter, prev_kv, next: Revision { main: revision, sub: 0 } }
     }
 
-    /// Skips all events, and adds their sizes to `sizes`.
+    /// Adds the sizes of the remaining events to `sizes`. This advances the position, so a later `read` needs a clone from before this
+    /// call.
     ///
     /// # Errors
-    /// As [`read`](Self::read). Also fails if `allowance`, which limits the work before other reads get to run, is used up. Another call
-    /// then continues where this one stopped.
+    /// As [`read`](Self::read). Also fails when `allowance` is used up, so that other reads get to run. That error is only a pause: call
+    /// again with the same `sizes` to continue.
     pub fn measure(&mut self, sizes: &mut EventSizes, allowance: &Allowance) -> Result<()> {
         let prev_kv = self.prev_kv;
         self.visit(allowance, |event, store| {
@@ -72,7 +74,7 @@ impl LargeRevision {
         Ok(encoded.freeze())
     }
 
-    /// Passes the next events to `visit`, until it returns false.
+    /// Passes the next events to `visit`, until it returns false or the revision ends.
     fn visit(&mut self, allowance: &Allowance, mut visit: impl FnMut(&Event, &Store) -> Result<bool>) -> Result<()> {
         let store = self.store.clone();
         let main = self.next.main;
@@ -85,12 +87,12 @@ impl LargeRevision {
             Ok(goes_on)
         })?;
 
-        // Check afterwards that no compaction has removed records during the scan. Previous pairs are read at the revision before.
+        // Check afterwards that no compaction has removed records during the scan. With `prev_kv`, the state at `main - 1` is needed too.
         let oldest_needed = main - i64::from(self.prev_kv);
         if store.revisions().1 > oldest_needed { Err(LargeRevision::interrupted()) } else { Ok(()) }
     }
 
-    /// The error for a reading that cannot be completed.
+    /// The error for a revision that a compaction has overtaken while it was being sent.
     pub fn interrupted() -> Error {
         Error::Unavailable("the history was compacted while a large revision was being sent: resume the watches".into())
     }
