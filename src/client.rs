@@ -13,8 +13,8 @@
 //! # Cancellation
 //! A future or stream that is dropped, or kept without being polled, delays no other call. The exceptions are by design: a wait for a lock
 //! or an election keeps its place in the queue, and a [`Backup`] holds back compaction. The `next` method of every stream is cancel-safe
-//! and keeps its progress. After an error, the following call of `next` first waits for a moment. So `next` can be a branch of `select!` in
-//! a loop.
+//! and keeps its progress. After `next` has returned an error, calling it again starts with a short pause. So `next` can be a branch of
+//! `select!` in a loop.
 //!
 //! # Example
 //! [`Client`] lists its methods by subject, and the [guide](crate::guide#use-the-client) has a program for each common task.
@@ -242,12 +242,12 @@ impl Client {
     /// Connects to one member and logs in, for probing it. The returned client does not retry.
     ///
     /// # Errors
-    /// `Unavailable` if the member cannot be reached; the cluster's error if it rejects the user.
+    /// `Unavailable` if the member cannot be reached; the cluster's error if it rejects the user; `Unimplemented` for an in-process client.
     pub(crate) async fn pinned(&self, destination: Destination) -> Result<Client> {
         Ok(Client::of(ClientBackend::Remote(self.remote_backend()?.pinned(destination).await?)))
     }
 
-    /// Whether a remote call can be sent without connecting or logging in first.
+    /// Whether a remote call can be sent without connecting or logging in first. False for an in-process client.
     pub(crate) fn is_ready(&self) -> bool {
         self.remote_backend().is_ok_and(|remote| remote.is_ready())
     }

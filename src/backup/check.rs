@@ -1,4 +1,4 @@
-//! Predicts the conversion of an etcd data directory, by converting it into a temporary directory.
+//! Checks whether an etcd data directory can be converted, and with what result, by a trial conversion into a temporary directory.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -46,7 +46,8 @@ pub struct ImportCheck {
 /// Reports whether a server would convert the data directory of a stopped etcd, or a copy of one, and with what result. Changes nothing in
 /// the directory. Blocks on disk I/O, and needs space for the converted member in the temporary directory.
 ///
-/// Of the options, only `etcd_wal_dir`, `etcd_max_learners`, `progress` and `data_dir` apply; the last names the disk that needs the space.
+/// Of the options, only `etcd_wal_dir`, `etcd_max_learners`, `progress` and `data_dir` apply. The free space is measured at `data_dir`, the
+/// target of the real conversion.
 ///
 /// # Errors
 /// `Locked` while etcd is running; `Io`. Damage is reported in the result, as a refusal.

@@ -14,7 +14,7 @@ pub struct StandaloneOptions {
     pub(crate) is_auto: bool,
     /// Whether `restore` is `auto`: the cluster restores itself from its backup store after the loss of all disks.
     pub(crate) restores: bool,
-    /// Unused if its directory is empty.
+    /// Backups are disabled if `backup.dir` is the empty path.
     pub(crate) backup: BackupConfig,
     pub(crate) root_password: Option<Password>,
     pub(crate) root_password_file: Option<PathBuf>,

@@ -112,7 +112,8 @@ pub const CIPHER_SUITES: [&str; 9] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// Other suites that etcd accepts. They are accepted but never used, because they lack forward secrecy or authenticated encryption.
+/// The other suites that etcd supports. `cipher-suites` may name them, but they are never negotiated, because they lack forward secrecy or
+/// authenticated encryption.
 const OTHER_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -171,8 +172,8 @@ impl TransportSecurity {
     /// `is_used` says whether any connection uses these settings. As in etcd, unused settings may contradict each other.
     fn validate_flag_combinations(&self, prefix: &str, is_used: bool) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
-        // Most client flags have no prefix, and use `named`. A few have `client-`, such as `client-crl-file`, and use `prefixed`. For
-        // peers, both give `peer-`.
+        // `named` and `prefixed` differ only for the client settings: most of those flags have no prefix, but a few have `client-`, such as
+        // `client-crl-file`. All flags for peers have `peer-`.
         let prefixed = |name: &str| format!("{}{name}", if prefix.is_empty() { "client-" } else { prefix });
         let cert = ("cert-file", &self.cert_file);
         let key = ("key-file", &self.key_file);
@@ -232,8 +233,8 @@ impl Config {
         listed || own || files.auto_tls || files.cert_file.is_some() || files.trusted_ca_file.is_some()
     }
 
-    /// Whether `cipher_suites` allows at least one supported suite for the newest allowed TLS version. The TLS 1.3 suites are always
-    /// enabled, so this can be false only if the maximum version is 1.2.
+    /// Whether `cipher_suites` allows at least one supported suite for the newest allowed TLS version. An empty list allows all suites. The
+    /// TLS 1.3 suites are always enabled, so this can be false only if the maximum version is 1.2.
     pub(crate) fn has_usable_cipher_suite(&self) -> bool {
         let is_for_tls12 = |name: &String| cipher_suite(name).is_some_and(|name| name.starts_with("TLS_ECDHE_"));
         self.cipher_suites.is_empty() || self.tls_max_version != Some(TlsVersion::V1_2) || self.cipher_suites.iter().any(is_for_tls12)

@@ -1,7 +1,8 @@
 //! A node's backups: on request on any node, and on a schedule on the leader. In this module, *the store* is the backup store.
 //!
 //! All nodes may have the same configuration: `KV_BACKUP_STORE=/mnt/backups`, `KV_BACKUP_SCHEDULE="0 */12 * * *"`. At noon each server
-//! checks whether it is the leader, and the leader makes a backup of its own state. Clients back up only on request.
+//! checks whether it is the leader, and the leader makes a backup of its own state. Clients back up only on request. Where the backups end
+//! up depends on the kind of store:
 //!
 //! ```text
 //! the store is shared: a network file system, or     each backup is made once, whichever server leads; all nodes see all backups
@@ -51,7 +52,7 @@ pub(super) const THREADS: usize = 12;
 pub(super) struct NodeBackups {
     backups: Backups,
     counters: Arc<Counters>,
-    /// The warning that the store's location is probably misspelled.
+    /// A warning, if the store's location is probably misspelled.
     misspelled: Option<String>,
 }
 
@@ -76,7 +77,8 @@ impl NodeBackups {
     /// Warnings about the store that would not show up as a failed or missed backup.
     pub fn warnings(&self) -> Vec<NodeWarning> {
         // Backups are *stranded* if they belong to another cluster, and this cluster has started empty instead of restoring them. `found`
-        // is the most serious other problem of the store.
+        // is the most serious other problem of the store. Besides `stranded`, only one warning is reported: a misspelling, or else `found`,
+        // or else a failure to prune.
         let [stranded, found] = self.counters.backups.store_problems();
         let store = self.misspelled.clone().or(found).or_else(|| self.backups.pruning_failure());
         stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()

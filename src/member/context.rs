@@ -246,8 +246,8 @@ impl MemberContext {
         is_only_voter(self.raft.metrics().borrow_watched().membership_config.membership(), self.id())
     }
 
-    /// The label of any member, for an operator. For another member, the name that it has published takes precedence over its name in the
-    /// membership.
+    /// Names any member for an operator, as `name (id)`. For another member, the name that it has published takes precedence over its name
+    /// in the membership.
     pub fn label(&self, id: u64) -> String {
         let stored = self.raft.metrics().borrow_watched().membership_config.clone();
         let listed = stored.membership().get_node(&id);
@@ -329,6 +329,8 @@ impl MemberContext {
 
     // ---- Checks
 
+    /// Fails with `Error::Stopped` after a shutdown. If the member has failed, the error is `ApplyError::Stopped`, which leaves open
+    /// whether a write was executed.
     pub fn check_running(&self) -> Result<()> {
         if matches!(self.ended.has_changed(), Ok(false)) {
             return Ok(());
@@ -491,7 +493,7 @@ impl MemberContext {
                 let _ = Box::pin(self.raft.append_entries(notice)).await;
             }
 
-            // Only the apply ends the wait.
+            // Never complete, so that only `applied_upto` ends the `select!` below.
             std::future::pending().await
         };
 

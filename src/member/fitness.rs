@@ -154,8 +154,8 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let problem = self.problem();
         let Disks { log, state, .. } = *lock(&self.disks);
-        // `is_reached` says whether this member, were it the leader, could count on a voter for a quorum. This member has no link to
-        // itself, so the last arm decides whether it can count on itself.
+        // Whether voter `id` would count towards a quorum if this member were the leader. The `None` arm covers this member itself, which
+        // has no link, and counts only if it has no problem.
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
             // A slow link counts against this member's fitness to lead. An interrupted link fails in at least one direction, so the voter
             // might be unable to forward its clients' requests.

@@ -5,7 +5,8 @@
 //! - After entries are applied, it prompts the background writer, which removes compacted records, to check for work.
 //!
 //! # The NOSPACE alarm
-//! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota.
+//! Here, the *owner* of an alarm is the member that has raised it on exceeding its quota. The *fill* is the usage as a fraction of the
+//! quota, or of the bound on memory if that fraction is higher.
 //!
 //! | event | result |
 //! |---|---|
@@ -87,8 +88,9 @@ enum Exceeded {
 impl Maintenance {
     // ---- The space quota
 
-    /// Rejects a request that needs space if no space is available. If the request seems to exceed the quota, returns a future that has
-    /// to succeed before the request may go on. That future catches up with the leader, checks again, and raises the alarm if necessary.
+    /// Rejects a request that needs space if no space is available. Returns `None` if the request fits. If it seems to exceed the quota or
+    /// the bound on memory, returns a future that has to succeed before the request may go on. That future catches up with the leader,
+    /// checks again, and raises the alarm if necessary.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<()>>>> {
         Ok(self.exceeded(cost)?.map(|_| self.confirm_quota(cost).boxed()))
     }
@@ -308,8 +310,9 @@ impl Maintenance {
 
     /// As the leader, halves the retained history whenever the quota or the memory is getting full.
     pub async fn compact_for_space(self: Arc<Self>) {
-        // The lowest fill since this task last compacted. If it stays high, the current values themselves take the space, and another
-        // compaction helps only once more history has accumulated. So the threshold below rises to halfway between this fill and 100 %.
+        // The lowest fill since this task last compacted; 0 before its first compaction. If it stays high, the current values themselves
+        // take the space, and another compaction helps only once more history has accumulated. So the threshold for compacting is halfway
+        // between this fill and 100 %, but at least `COMPACTION_FILL`.
         let mut least_used: f64 = 0.0;
         let mut is_still_full = false;
         loop {

@@ -1,5 +1,5 @@
-//! The raised alarms. A client can raise an alarm, and so can a member that exceeds its space quota. The quota *owns* the alarms that it
-//! has raised, and only those are disarmed automatically.
+//! The raised alarms. An alarm is raised either by a client, or by the space quota of a member that has exceeded it. The quota *owns* the
+//! alarms of the second kind, and only those are disarmed automatically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub(super) struct Alarms {
 }
 
 impl Alarms {
-    /// Loads a metadata entry. Returns whether it was an alarm.
+    /// Loads a metadata entry. Returns whether the entry belongs to this module: an alarm, or the quota's ownership of one.
     ///
     /// # Errors
     /// Returns a message if the entry is malformed.

@@ -1,7 +1,7 @@
 //! The runtime environment: randomness, the wall clock, tasks, and threads for blocking work, provided by the system or by a simulation.
 //!
-//! By default these functions forward to `rand` and tokio. With the feature `simulation`, a thread can call [`enter`](simulated::enter). On
-//! that thread, a seed then determines everything:
+//! By default these functions forward to `rand` and tokio, and the hooks for simulations do nothing. With the feature `simulation`, a
+//! thread can call [`enter`](simulated::enter). On that thread, a seed then determines everything:
 //! - Random numbers come from a generator with that seed.
 //! - Blocking work runs as an ordinary task.
 //! - Every task belongs to the simulated [`Process`](simulated::Process) of the member that spawned it.
@@ -117,13 +117,14 @@ thread_local! {
     static CONNECTION_RUNTIME: RefCell<Option<Handle>> = const { RefCell::new(None) };
 }
 
-/// Marks this thread as an additional connection thread with the given runtime, which outlives every request on the thread.
+/// Marks this thread as an additional connection thread with the given runtime, which must outlive every request on the thread. `None`
+/// removes the mark.
 pub(crate) fn set_connection_runtime(runtime: Option<Handle>) {
     CONNECTION_RUNTIME.set(runtime);
 }
 
-/// The runtime set by [`set_connection_runtime`] on this thread. Safe to call from a host's thread-local destructor, after this module's
-/// thread-local is destroyed.
+/// The runtime set by [`set_connection_runtime`] on this thread. Returns `None` instead of panicking if this module's thread-local is
+/// already destroyed, as it may be in a host's thread-local destructor.
 pub(crate) fn connection_runtime() -> Option<Handle> {
     CONNECTION_RUNTIME.try_with(|runtime| runtime.borrow().clone()).ok().flatten()
 }

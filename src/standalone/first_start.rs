@@ -48,13 +48,14 @@ pub(super) async fn complete(member: &Member, password: Option<&Password>) {
     }
 }
 
+/// Waits until the member has caught up with a leader, however long that takes.
 pub(super) async fn catch_up(member: &Member) {
     while member.reads.member_barrier().await.is_err() {
         sleep(RETRY).await;
     }
 }
 
-/// Whether the member votes, and has published its attributes to the other members, if there are any.
+/// Whether the member votes, and has published its attributes. A cluster's only member need not have published them.
 fn is_in_membership(member: &Member) -> bool {
     let (_, members) = member.membership.members();
     members.get(&member.identity.member_id).is_some_and(|own| own.votes && (own.published || members.len() == 1))

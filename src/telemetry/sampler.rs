@@ -29,14 +29,15 @@ const SAMPLES_MAX: usize = 4;
 /// Maximum duration of a sample. This limit also ends a sample whose client has vanished without closing the connection.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum rows in each table of a sample. Beyond it, the half of the rows with the lowest weight is evicted. Their load remains in the
-/// sample's total.
+/// Maximum rows in each table of a sample. Beyond it, the half of the rows with the least volume plus time is evicted. Their load remains
+/// in the sample's total.
 const TRACKED_MAX: usize = 4096;
 
-/// Maximum bytes of long prefixes that a sample keeps whole. Beyond it, further long prefixes are kept only in their shortened form.
+/// A long key prefix is shortened for display. A sample also keeps such prefixes whole, up to this many bytes in total. Beyond that, it
+/// keeps only the shortened form.
 const WHOLE_PREFIX_BYTES_MAX: usize = 8 << 20;
 
-/// The weight of a request, a watch, an event or a deleted key, in addition to its bytes.
+/// The bytes that each request, watch, event or deleted key adds to the [volume](Load::weight) of a load, besides the bytes transferred.
 const ITEM_BYTES: u64 = 100;
 
 /// Where a client's calls come from.

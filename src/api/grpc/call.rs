@@ -131,14 +131,15 @@ impl ServerCall {
         match fault_after_handler {
             None => self.until_reset(handling).await?,
             Some(after) => {
-                // The test server lets the handler take effect, and discards its response. The injected fault then always fails the call.
+                // An interceptor of the test server has asked for a fault after the handler. Let the handler take effect, and discard its
+                // response. The injected fault then always fails the call.
                 drop(self.until_reset(handling).await?);
                 Err(self.interfere(*after).await.err().unwrap_or(Failure::Reset))
             }
         }
     }
 
-    /// Runs work that decodes a long request on a blocking thread, one such job at a time.
+    /// Decodes a long request by running `decode` on a blocking thread, one such job at a time.
     fn decode_elsewhere<T: Send + 'static>(
         &mut self,
         message: Bytes,
@@ -219,7 +220,7 @@ impl ServerCall {
     }
 
     /// The next message of a request stream, decompressed and without its prefix; `None` at its end. `buf` holds data that has been
-    /// received but not yet returned.
+    /// received but not yet returned. The returned message is no longer charged.
     pub async fn next_message(&mut self, buf: &mut BytesMut, in_flight: &InFlight) -> Result<Option<Bytes>, Failure> {
         let is_stream = true;
         self.next_charged(buf, is_stream, 1).await?.map(|(message, _)| accept(message, in_flight)).transpose()
@@ -340,7 +341,8 @@ impl ServerCall {
         }
     }
 
-    /// Runs a future, unless the client resets the stream or the deadline passes before it is done.
+    /// Runs a future, and returns its output, which may itself be a `Result`. Fails if the client resets the stream or the deadline passes
+    /// first.
     pub async fn until_reset<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Result<T, Failure> {
         let respond = &mut self.respond;
         let guarded = unless_reset(future, |cx| respond.poll_reset(cx));

@@ -42,9 +42,9 @@ use crate::telemetry::metrics::InFlight;
 /// The responses of a server stream. Each is produced once the peer has accepted the previous one.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
 
-/// Serves one request with a stream of responses, until they end or `end` resolves to an error. `stall` is set for a *finite read*: a
-/// stream that keeps a revision from being compacted until it has sent all its responses. Such a stream is reset if its client reads
-/// nothing for `stall`.
+/// Serves one request with a stream of responses, until the last one is sent. If `end` resolves first, its error fails the call. `stall` is
+/// set for a *finite read*: a stream that keeps a revision from being compacted until it has sent all its responses. Such a stream is reset
+/// if its client reads nothing for `stall`.
 pub(super) fn serve_responses<Resp: prost::Message + 'static>(
     mut call: ServerCall,
     in_flight: InFlight,
@@ -101,7 +101,8 @@ async fn unless_ended<T>(future: impl Future<Output = Result<T, Failure>>, end: 
     }
 }
 
-/// Serves a stream of requests with one response each, in order, until `end` resolves to an error.
+/// Serves a stream of requests with one response each, in order, until the client ends the stream. The call fails if `handler` does, or if
+/// `end` resolves, with that error.
 pub(super) fn serve_requests<Req, Resp, Fut, E>(
     mut call: ServerCall,
     in_flight: InFlight,

@@ -1,8 +1,9 @@
 //! Slows the requests to a store that answers `429 Too Many Requests` or `503 Slow Down`.
 //!
-//! Requests are sent in order, an interval apart. A refusal lengthens the interval, and any other response shortens it, until it is zero
-//! again. `object_store` gives up on a request after ten retries, and with a hundred concurrent requests, some request would soon reach
-//! that limit. So a refused request is repeated here, unseen by `object_store`, for as long as other requests succeed.
+//! Requests are sent in order, an interval apart. A 429 or 503 is a *refusal*, and lengthens the interval. Any other response counts as a
+//! *success*, and shortens the interval until it is zero again. `object_store` gives up on a request after ten retries, and with a hundred
+//! concurrent requests, some request would soon reach that limit. So a refused request is repeated here, unseen by `object_store`, for as
+//! long as other requests succeed.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::util::sync::lock;
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// If the store has accepted no request for this long, refusals are returned to `object_store`.
+/// Refusals are returned to `object_store` if no request has succeeded for this long, or none has succeeded yet.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The factors by which a refusal and a success change the interval.
@@ -40,7 +41,7 @@ struct Pace {
 }
 
 impl Pacer {
-    /// Makes attempts at a request, until the store accepts one or has stopped making progress.
+    /// Repeats `attempt` while the store refuses it, subject to [`PROGRESS_TIMEOUT`]. An `Err` from `attempt` is returned at once.
     pub async fn send<B, E, F: Future<Output = Result<Response<B>, E>>>(&self, attempt: impl Fn() -> F) -> Result<Response<B>, E> {
         let mut entered = Some(self.entrance.lock().await);
         loop {
@@ -55,7 +56,8 @@ impl Pacer {
                 return Ok(response);
             }
 
-            // The store is down rather than busy. Stop pacing and return the refusal, so that `object_store` soon gives up.
+            // Without a recent success, assume that the store is down rather than busy. Stop pacing and return the refusal, so that
+            // `object_store` soon gives up.
             if pace.last_success.is_none_or(|at| at.elapsed() > PROGRESS_TIMEOUT) {
                 pace.interval = Duration::ZERO;
                 return Ok(response);

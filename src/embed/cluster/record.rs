@@ -61,13 +61,13 @@ const REMOVED_MAX: usize = 1024;
 /// Maximum pinned keys. Beyond it, further nodes that were created without TLS get no certificate, and need an empty directory.
 const PINS_MAX: usize = 1024;
 
-/// Maximum length of the lists of older and of dismissed clusters. Further clusters are ignored.
+/// Maximum length of the lists of older and of dismissed clusters. Beyond it, the highest ids are dropped.
 pub(super) const CLUSTERS_MAX: usize = 64;
 
 impl Record {
     /// Merges a server's record into this record. `role` is the role of this node.
     pub(in crate::embed) fn merge(&mut self, other: &Record, role: Role) {
-        // The earlier origin wins, except that any real creation time beats the placeholder, which the key's first part sorts last.
+        // The earlier origin wins, except that any real creation time beats the placeholder `CREATED_BEFORE_RECORDS`.
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
         self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
 
@@ -184,9 +184,9 @@ impl Record {
     /// Removes a node, or revokes credentials. `lifetime` is the lifetime of the nodes' certificates.
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
-        // The revocation must outlast the id's certificates. If the id is in the ledger, that entry already has their expiry, and `insert`
-        // keeps the later of two expiries. Otherwise the id may be a node's, or belong to credentials that an earlier release has issued
-        // for `LIFETIME` without recording them.
+        // The revocation must outlast all certificates with this id. If the id is in the ledger, zero is enough: its entry already has
+        // their expiry, and `insert` keeps the later of two expiries. Otherwise cover both possibilities: a node's certificate lasts for
+        // `lifetime`, and credentials that an earlier release has issued without recording them last for `LIFETIME`.
         let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
         self.ledger.get_or_insert_default().insert(node.to_string(), Credentials::revocation(unix_ms(now), lifetime));
         self.trim();
@@ -225,7 +225,7 @@ impl Record {
     }
 }
 
-/// Adds cluster ids to a sorted list.
+/// Adds cluster ids to a sorted list. Drops duplicates and malformed ids, and keeps only the lowest [`CLUSTERS_MAX`] ids.
 pub(in crate::embed) fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
     let all: BTreeSet<Bytes> = own.iter().chain(other).filter(|id| from_id(id).is_some()).cloned().collect();
     *own = all.into_iter().take(CLUSTERS_MAX).collect();
@@ -287,6 +287,7 @@ impl RecordStore {
         lock(&self.current).started_member
     }
 
+    /// The number of servers that the cluster was grown or shrunk to, if this node knows of such a change.
     pub fn server_target(&self) -> Option<ServerTarget> {
         lock(&self.current).server_target
     }

@@ -44,7 +44,8 @@ impl ClientStatus {
         let until = Instant::now() + SERVER_TIMEOUT;
         let answers = join_few(connections.iter().map(|connection| connection.status(until))).await;
 
-        // Prefer a server that has a leader, and then the one that has applied the most.
+        // An answer is the round-trip time, the status, and the member list, if any. A server that denies permission yields an empty
+        // status, without a header. Prefer a server that has a leader, and then the one that has applied the most.
         let best = answers.iter().flatten().max_by_key(|(_, status, _)| (status.leader != 0, status.raft_applied_index));
         let mut members = lock(&self.members);
         if let Some((_, _, Some(listed))) = best {
@@ -52,7 +53,7 @@ impl ClientStatus {
         }
 
         let servers = connections.iter().zip(&answers).map(|(connection, answer)| {
-            // A server that has not told its id is recognised by its URL.
+            // Find the server in the member list by its id, or by its URL if it has failed or denied permission.
             let id = answer.as_ref().ok().and_then(|(_, status, _)| Some(status.header.as_ref()?.member_id));
             let listed = members.iter().find(|member| id.map_or(member.client_urls.contains(&connection.endpoint), |id| member.id == id));
             let member = listed.cloned().unwrap_or_else(|| Member { id: id.unwrap_or(0), ..Member::default() });

@@ -1,7 +1,8 @@
 //! The background writer's loop, which writes the applied state to disk and frees space there.
 //!
 //! One iteration of the loop is a *turn*. A turn runs one short round of each task below, in this order, so that the thread can switch
-//! tasks or stop within milliseconds. A *record* is one version of a key, and records are stored in *blocks*.
+//! tasks or stop within milliseconds. A *record* is one version of a key, and records are stored in *blocks*. *Waste* is the disk space
+//! that removed data still occupies.
 //!
 //! | task | effect |
 //! |---|---|
@@ -82,8 +83,9 @@ pub(super) const SYNC_BYTES: u64 = 8 << 20;
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// A disk counts as full once its room falls below half of this value, and accepts puts again only once the room reaches the whole value.
-/// The gap keeps the disk from flapping between full and usable with every write.
+/// A disk's *room* is the bytes that may still be written, less the changes that wait in memory. A disk counts as full once its room falls
+/// below half of this value, and accepts puts again only once the room reaches the whole value. The gap keeps the disk from flapping
+/// between full and usable with every write.
 const RESUME_BYTES: u64 = 2 << 20;
 
 /// The total size of the blocks that one turn repacks on a full disk. Repacking starts only if twice as much space is free or reserved.
@@ -219,8 +221,9 @@ impl Worker {
         (self.shared.clock)()
     }
 
-    /// The part of its time for which the thread may run. The thread pauses a little even while no client writes. Compaction takes an
-    /// unfair lock that requests need too, so without pauses requests could starve.
+    /// The fraction of its time for which the thread may run. While clients write, the [controller](super::controller) sets it. Otherwise
+    /// it is [`SHARE_MAX`], so the thread still pauses a little. Compaction takes an unfair lock that requests need too, so without pauses
+    /// requests could starve.
     fn share(&mut self) -> f64 {
         if self.activity.is_recent(self.now(), self.store.revision()) { self.shared.controller().share() } else { SHARE_MAX }
     }
@@ -300,7 +303,8 @@ impl Worker {
         })
     }
 
-    /// Whether the last write has failed for a temporary cause. The storage must then be reopened before the next write.
+    /// Whether the last write has failed for a temporary cause: a full disk, or a shortage of descriptors or threads. The storage must then
+    /// be reopened before the next write.
     fn must_reopen(&self) -> bool {
         self.hit_full_disk || self.hit_shortage
     }

@@ -61,7 +61,8 @@ impl PeerChannel {
         matches!(self.state, ConnectionState::Open(_))
     }
 
-    /// Connects to the URL, unless already connected or connecting. Bounded by the connector's timeout.
+    /// Waits until the channel is open, for at most the connector's timeout. Resumes a pending attempt, if there is one; `url` is called
+    /// only to begin a new attempt.
     ///
     /// # Errors
     /// `Unavailable`, with the URL and the reason; or the error of `url`. No request has been sent.
@@ -95,7 +96,7 @@ impl PeerChannel {
         match &response {
             Ok(_) => self.heard = Instant::now(),
             Err(status) if status.code() == Code::DeadlineExceeded && self.heard.elapsed() < SILENCE => {}
-            // Also close after a refusal, because another member may have taken over the address.
+            // Close after any other error, even one that the peer has sent, because another member may have taken over the address.
             Err(_) => self.state = ConnectionState::Closed,
         }
         response.map(Response::into_inner)

@@ -45,7 +45,7 @@ pub(super) struct Opened {
 pub(super) enum DialError {
     /// The connection failed, or the member refused the stream.
     Failed(Status),
-    /// The address accepts connections, but the server does not support the stream protocol.
+    /// The connection succeeded but the upgrade failed, as it does if the server does not support the stream protocol.
     NoUpgrade,
 }
 

@@ -5,10 +5,10 @@
 //! contributes its revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a
 //! tombstone), followed by its bytes.
 //!
-//! A record at or below the last compaction's revision is called *compacted* here, whether or not it has been removed yet. The hash must
-//! not depend on the progress of that removal. So a compacted record is included only if a compaction at the hashed revision would also
-//! keep it. There is one exception, as in etcd: if no key is live at the hashed revision, the hash includes all records that the last
-//! compaction keeps.
+//! A record at or below the last compaction's revision is called *compacted* here, whether the compaction keeps it or removes it. Removal
+//! takes time, and the hash must not depend on its progress. So a compacted record is included only if a compaction at the hashed revision
+//! would also keep it. There is one exception, as in etcd: if no key is live at the hashed revision, the hash includes all records that the
+//! last compaction keeps.
 //!
 //! In this example, `2 {a}` is a put of `a` at revision 2, and `+` marks a deletion:
 //!
@@ -56,7 +56,7 @@ pub(super) const CACHED_HASHES_MAX: usize = 10;
 /// Every hash begins with these bytes, the name of etcd's bucket.
 const SEED: &[u8] = b"key";
 
-/// A step is limited in bytes. Each key or record that it visits counts as this many, in addition to the bytes that it reads.
+/// The cost of visiting a key or a record. It counts against a step's limit in bytes, in addition to the bytes that the step reads.
 const VISIT_BYTES: usize = 32;
 
 /// The result of HashKV.
@@ -83,8 +83,9 @@ enum Keep {
 }
 
 impl Keep {
-    /// The one revision of a key that a hash up to `upto` includes even if that revision is at or below `compacted`, the last compaction.
-    /// `entry.at(r)` is the key's live version at `r`. `entry.kept_at(r)` is the same, but also finds a tombstone written at exactly `r`.
+    /// Selects the one revision of a key that is hashed even if it is compacted. `upto` is the hashed revision, and `compacted` that of the
+    /// last compaction. `entry.at(r)` is the key's live version at `r`. `entry.kept_at(r)` is the same, but also finds a tombstone written
+    /// at exactly `r`.
     fn revision(self, entry: &KeyIndex, upto: i64, compacted: i64) -> Option<Revision> {
         match self {
             Keep::Live => entry.at(upto).map(|found| found.revision),

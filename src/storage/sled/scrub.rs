@@ -15,7 +15,7 @@ use crate::storage::{Backend, ScrubCursor, uncached};
 use crate::util::sync::lock;
 
 impl Sled {
-    /// See [`Backend::scrub`].
+    /// Takes one step of [`Backend::scrub`]. Returns whether more remains.
     pub(super) fn scrub_step(&self, cursor: &mut ScrubCursor) -> Result<bool> {
         // The second phase: the values. The first phase, below, sets the offset to `u64::MAX` when it ends.
         if cursor.database_offset == u64::MAX {
@@ -70,7 +70,7 @@ impl Sled {
         Ok(bytes.len())
     }
 
-    /// Verifies the values of some keys from `start` on. Returns their size, and the key to continue from.
+    /// Verifies the values of some keys from `start` on. Returns their size, and the key to continue from, or `None` after the last key.
     fn verify_values(&self, start: &[u8], reads_cache: bool) -> Result<(u64, Option<Vec<u8>>)> {
         let Chunk { entries, bytes, next } = self.read().live()?.chunk(start, &[], CHUNK_ENTRIES, CHUNK_BYTES)?;
         let pointers: Vec<Pointer> = entries.iter().filter_map(|(key, entry)| Pointer::decode(key, entry)).collect();

@@ -51,7 +51,7 @@ impl WalState {
 }
 
 impl Wal {
-    /// Reads the next part of a log in a directory from the disk, and verifies it. Returns whether more remains.
+    /// Reads the next part of the log from the disk, and verifies it. Returns whether more remains. The log must be stored in a directory.
     ///
     /// # Errors
     /// `Corrupt`, after which the log [is damaged](Self::is_damaged); `Io`.
@@ -92,7 +92,8 @@ impl Wal {
         state.segments.first_key_value().is_some_and(|(oldest, _)| Some(*oldest) <= state.damaged)
     }
 
-    /// Moves on to the next segment, if that is needed to get rid of damage and the segment is ready.
+    /// Makes the writer switch to the prepared segment, if that segment or the current one is damaged. Does nothing while no segment is
+    /// prepared, or no vote is stored.
     pub(crate) fn leave_damaged_segment(&self) {
         let mut state = self.shared.lock();
         // The writer switches segments only to write a frame, and checks for damage only if the frame has a vote. Saving the current vote
@@ -130,8 +131,8 @@ impl LogCursor {
         while end.is_none_or(|end| self.offset < end) {
             let frame = peek_frame(&rest, segment.salt);
             if self.offset > start && rest.len() < frame.map_or(FRAME_HEADER_LEN, |(_, len)| len) {
-                // The bytes of this step end within a frame, so the next step reads that frame whole. That needs progress (`offset >
-                // start`); without any, the next step would read the same bytes.
+                // The bytes of this step end within a frame, so the next step reads that frame whole. This applies only if this step has
+                // advanced (`offset > start`); otherwise the next step would read the same bytes.
                 return Ok(());
             }
             let (sequence, len) = match frame {

@@ -53,7 +53,7 @@ impl Shipping {
     }
 }
 
-/// The kinds of problems with a backup store. A problem may be the cause of those that are listed after it.
+/// The kinds of problems with a backup store, the most serious first: a problem may be the cause of those after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreProblem {
     /// The cluster started empty, although the store has the backups of an earlier cluster. Those backups are *stranded*.
@@ -182,7 +182,7 @@ impl Backups {
             let late = schedule.next(due).map_or(due + GRACE, |next| next.min(due + GRACE));
             (now > late + *delay).then_some(due)
         });
-        // Report the failure only if no backup has been made since, by any member. Every `Some` is greater than a `newest` of `None`.
+        // Report the failure unless some member has made a backup since. If there is no backup, the comparison with `None` is true.
         let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
         let shipping = self.shipping().clone();
         let [stranded, store_problem] = self.store_problems();

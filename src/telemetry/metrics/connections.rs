@@ -104,6 +104,7 @@ impl ClosedConnections {
             self.shortage.record_full_port();
         }
 
+        // `unreported` is the number of log lines that were suppressed since the last one.
         let Some(unreported) = self.reasons[reason as usize].1.admit() else { return };
         if reason.is_routine() {
             tracing::info!("remote-addr" = %remote, reason = reason.label(), unreported, "closed a connection: {}", reason.text());
