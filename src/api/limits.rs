@@ -1,4 +1,5 @@
-//! Limits on the resources that clients and peers can make a server hold, and the counters that enforce them.
+//! Limits on the resources that clients and other members can make a server hold, and the counters that enforce them. The *peer* of a
+//! connection is its other end, on any port. The *peer port* is the port for other members.
 //!
 //! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of one kind of port. All ports take their connections
 //! from the member's [slots](crate::budget::connection_slots). Client ports share the member's [memory](crate::budget::memory) *pool*.
@@ -14,9 +15,9 @@
 //!
 //! | guard | counts | beyond the limit |
 //! |---|---|---|
-//! | [`Place`] | a connection, or the pipe of a gateway call | it is closed, or the call is refused |
+//! | [`Place`] | a connection, or the pipe of a gateway call | the connection is closed, or the call is refused |
 //! | [`OpenStream`] | a request or stream | it is refused with REFUSED_STREAM |
-//! | [`Charge`] | a request, until it is answered | a large one [waits](ConnectionUsage::admit_request); a small one is refused |
+//! | [`Charge`] | a request's message, until it is answered | a large one [waits](ConnectionUsage::admit_request); a small one is refused |
 //! | [`HeldBytes`] | a response that the peer has not read | further responses wait; then see [`unread`] |
 //! | [`Charge`] | large headers, until their request completes | the request is refused with 431, or the connection is closed |
 
@@ -49,7 +50,7 @@ pub(super) use arrival::REQUEST_TIMEOUT;
 use unread::Unread;
 pub(super) use unread::{HeldBytes, Payload};
 
-/// The pool of each port other than the client and peer ports is `memory-limit` divided by this. Such ports are open to anyone.
+/// Ports that are neither client nor peer ports are open to anyone. The pool of each such kind of port is `memory-limit` divided by this.
 const OPEN_PORT_SHARE: usize = 32;
 
 /// The peer port's pool is `memory-limit` divided by this. It has room for all connections that the slots allow.
@@ -62,8 +63,8 @@ const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 /// The buffers in which the gateway receives a large response and converts it to JSON.
 const GATEWAY_READ_BYTES: usize = 1 << 20;
 
-/// A connection may always have this many streams, even if the pool has no room for more. Otherwise other connections could use up that
-/// room, or keep more streams than a shrunken limit allows, and a new connection could open none.
+/// A connection may always have this many streams, even if the pool has no room for more. Without this minimum, a new connection could open
+/// no stream when the others have used up the room, or still hold more streams than a lowered limit allows.
 const STREAMS_FREE: usize = 3;
 
 /// A request up to this size is covered by the memory charged for its stream, so that small requests are neither slowed nor refused.
@@ -107,7 +108,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// The default limits, for connections within the process.
+    /// Limits of the default size with their own slots and pool, for connections within the process.
     pub fn new(options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
         Limits::with_counters(Port::Client, ConnectionSlots::new(CONNECTIONS_MAX), Arc::default(), options, closed)
     }
@@ -164,7 +165,7 @@ impl Limits {
 
     /// The bytes that a client may send on a stream before the server reads them.
     pub(super) fn stream_window(&self) -> usize {
-        // Peers are few, and send snapshots over long links.
+        // Members are few, and send snapshots over long links.
         if self.port == Port::Peer {
             return STREAM_WINDOW_MAX;
         }

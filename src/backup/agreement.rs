@@ -30,8 +30,8 @@ use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::sync::lock;
 
-/// How often the setups are compared in each period of the backup heartbeat. A difference takes three polls to reach the leader's health: a
-/// follower learns the name of the base, then looks for it in its own store, and then the leader fetches the result.
+/// How many times the setups are compared in each period of the backup heartbeat. A difference takes three polls to reach the leader's
+/// health: a follower learns the name of the base, then looks for it in its own store, and then the leader fetches the result.
 const POLLS_PER_HEARTBEAT: u32 = 4;
 
 /// How often an object store is checked again for a base that was already found there. Each request may cost money.
@@ -196,8 +196,9 @@ fn difference((leader, leaders): (&str, &BackupSetup), (server, servers): (&str,
     })
 }
 
-/// Whether at least half of the servers could not restore the leader's chain. The leader counts as able to restore it, and servers whose
-/// answer is unknown are left out. While this holds, the leader reports no revision as saved.
+/// Whether at least half of the servers could not restore the leader's chain. The leader counts as able to restore it. Servers without
+/// continuous backups, and those whose answer is unknown, are left out. While the chain is disputed, the leader reports no revision as
+/// saved.
 fn is_disputed(leader: &BackupSetup, others: &[(String, BackupSetup)]) -> bool {
     let can_restore = |other: &BackupSetup| {
         // A server with a key file does not restore an unencrypted backup without an operator.
@@ -205,7 +206,7 @@ fn is_disputed(leader: &BackupSetup, others: &[(String, BackupSetup)]) -> bool {
         if has_key { other.has_base } else { Some(false) }
     };
     let views = || others.iter().filter(|(_, other)| other.is_continuous).filter_map(|(_, other)| can_restore(other));
-    // `views` leaves out the leader. With the leader added to the able servers, "more than" here means "at least half".
+    // `views` leaves out the leader, which is one more able server: `unable > able` is the same as `unable >= able + 1`.
     views().filter(|can| !can).count() > views().filter(|can| *can).count()
 }
 

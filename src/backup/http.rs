@@ -1,10 +1,10 @@
 //! The HTTP client for object stores: HTTP/1.1 over TLS, with one connection per request.
 //!
-//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's own client needs either a second
-//! cryptography library, aws-lc, or a process-wide rustls provider, which a library must not install in its host. This client uses hyper
-//! and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. It verifies certificates as members
-//! do, so a self-signed certificate is accepted even if it is marked as a CA. Backup parts are large, so a new connection per request is
-//! cheap, and it avoids stale connections.
+//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. Its default client needs either a second
+//! cryptography library, aws-lc, or a process-wide rustls provider, which a library must not install in its host. The client in this module
+//! uses hyper and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. It uses the same verifier
+//! as quorate's members, which accepts a trusted self-signed certificate even if it is marked as a CA. Backup parts are large, so a new
+//! connection per request is cheap, and it avoids stale connections.
 //!
 //! # Invariants
 //! - The `timeout` option limits the time without progress: in sending the request, in waiting for the response headers, and between two
@@ -130,7 +130,7 @@ struct StoreTransport {
     allow_http: bool,
     /// Timeout for the DNS lookup and, separately, for establishing the connection, including the TLS handshake.
     connect_timeout: Duration,
-    /// Timeout for the response headers, and for each chunk of the body.
+    /// The longest time without progress: in sending the request, before the response headers, and before each chunk of the response.
     response_timeout: Duration,
 }
 

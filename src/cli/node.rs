@@ -60,7 +60,7 @@ pub enum NodeCommand {
     Token,
     /// Replace the cluster's CA.
     RotateCa,
-    /// Accept writes again in a cluster that became read-only because it was bootstrapped beside an older cluster.
+    /// Accept writes again. A cluster becomes read-only if it was bootstrapped beside an older cluster, and meets that cluster.
     Resume,
     /// Wait, for at most this long, until the cluster has all its servers.
     Wait(Duration),
@@ -141,8 +141,8 @@ fn parse_credentials(args: &ArgMatches, json: bool) -> Result<NodeCommand> {
     let options = CredentialsOptions { name, lifetime: duration(args, "lifetime")?, is_read_only: args.get_flag("read-only") };
     let has_options = options != CredentialsOptions::default();
 
-    // A word such as `list` is probably meant as a command. Taking it for DIR would write credentials with full access to the cluster.
-    // `dir` is empty if `--list` is given.
+    // A word such as `list` is probably meant as a command. Taking it for DIR would write credentials with full access to the cluster. So
+    // `list` without options lists the credentials, and other such uses are refused. `dir` is empty if `--list` is given.
     let dir: String = required(args, "DIR");
     if args.get_flag("list") || (dir == "list" && !has_options) {
         return Ok(NodeCommand::ListCredentials { json });

@@ -1,6 +1,7 @@
 //! Parsers for the values of settings, shared by flags, variables and files.
 
-/// Removes the characters that editors and templates add around a value: a byte order mark, whitespace, and one pair of quotes.
+/// Removes the characters that editors and templates add around a value: a byte order mark, whitespace, and one pair of quotes. The quotes
+/// stay if the same quote character also occurs between them.
 pub(crate) fn unquoted(text: &str) -> &str {
     let text = text.trim_start_matches('\u{feff}').trim();
     let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote).filter(|inside| !inside.contains(quote));
@@ -49,7 +50,8 @@ pub(crate) fn size<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     bytes().ok_or_else(|| "it must be a number of bytes, or a size such as 512Mi, 512M or 1.5G".into())
 }
 
-/// The prefixes to mirror. `all` and `true` stand for all keys, which is the empty prefix, and `false` for none.
+/// Parses the list of prefixes to mirror. The entry `all` stands for the empty prefix, which covers all keys. The whole value may also be a
+/// [`switch`]: true selects all keys, and false none.
 pub(crate) fn mirror_prefixes(text: &str) -> Vec<String> {
     let text = unquoted(text);
     // `t` and `f` are booleans too, but a single letter is more likely meant as a prefix.

@@ -9,7 +9,8 @@
 //! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | metadata items |
 //! | `members`, `members_removed`, `cluster`, `meta`: `consistent_index` | the [`RaftState`], which is kept only when converting a data directory |
 //!
-//! etcd's restore with `--bump-revision` leaves a record without a key. etcd keeps hashing it, but it is dropped here, so HashKV differs.
+//! etcd's restore with `--bump-revision` leaves an *empty record*: a revision in the bucket `key` that holds no key-value pair. etcd
+//! includes that record in its hash, but it is dropped here, so HashKV differs.
 //!
 //! # Invariants
 //! - The file is untrusted: everything that the storage relies on is validated, and errors name the file, the entry and the defect.
@@ -46,8 +47,8 @@ use crate::util::unix_time;
 /// The path of the database in an etcd data directory.
 pub(crate) const DATABASE: &str = "member/snap/db";
 
-/// A snapshot ends with a checksum of `SUM_BYTES`, which starts at a multiple of `BLOCK_BYTES`. So the file's size shows whether it has
-/// one.
+/// A snapshot is a database, whose size is a multiple of `BLOCK_BYTES`, followed by a checksum of `SUM_BYTES`. So a file's size shows
+/// whether it has a checksum.
 const BLOCK_BYTES: u64 = 512;
 const SUM_BYTES: u64 = 32;
 
@@ -60,9 +61,9 @@ const REVISION_BYTES: usize = 17;
 /// Maximum size of one user or role: twice the largest [request](crate::config::REQUEST_BYTES_MAX).
 const AUTH_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum total number of users, roles and their fields, such as permissions. The limit is needed because a field of two bytes in the file
-/// can take a hundred bytes in memory. Real clusters stay far below this limit, because etcd scans all users' permissions on every role
-/// change.
+/// Maximum total number of users, roles and their protobuf fields, such as permissions. The limit is needed because a field of two bytes in
+/// the file can take a hundred bytes in memory. Real clusters stay far below this limit, because etcd scans all users' permissions on every
+/// role change.
 const AUTH_FIELDS_MAX: usize = 4 << 20;
 
 /// Maximum number of key bytes shown in an error.
@@ -157,13 +158,12 @@ impl EtcdSnapshot {
                 return Err(damaged(&format!("revision {main}.{sub} is not in order")));
             }
             self.last = (main, sub);
-            // Skip a revision with an empty value, which `etcdutl snapshot restore --bump-revision` leaves. etcd includes that revision in
-            // its hash, so HashKV differs from etcd's from this point on.
+            // Accept any record except the empty record that `etcdutl snapshot restore --bump-revision` leaves; see the module docs.
             if tombstone || !bytes.is_empty() {
                 break (main, sub, tombstone, bytes);
             }
-            // A store derives its revision from its newest record, or from its compaction revision if that is higher. Without this record
-            // it would have neither at the snapshot's revision, and would fall back to an earlier one.
+            // A store's revision is that of its newest record, or its compaction revision if that is higher. So skip the empty record only
+            // if the store would still get the snapshot's revision.
             if main == self.summary.header.revision && main > self.summary.header.compact_revision {
                 return Err(damaged(&format!("the newest revision, {main}, has no key, and is not marked as compacted")));
             }

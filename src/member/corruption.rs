@@ -104,7 +104,7 @@ enum Finding {
 #[derive(Default)]
 struct OpenMismatches {
     suspects: Suspects,
-    /// The time at which a mismatch was first confirmed without a majority for either side.
+    /// The time at which a mismatch was first confirmed as *undecided*: no hash has a majority, but the missing voters could give it one.
     undecided_since: Option<Instant>,
 }
 
@@ -124,8 +124,8 @@ impl CorruptionChecker {
     /// Quarantines this member while a CORRUPT alarm is raised for it.
     pub(super) fn follow_alarms(&self) {
         let machine = &self.ctx.machine;
-        // `is_corrupt` says that an alarm names this member. `is_all_corrupt` says that the alarms leave the correct state unknown, as when
-        // the voters without an alarm are not a majority. Then no member is quarantined: all serve reads and reject writes, as in etcd.
+        // An alarm for this member quarantines it, unless the alarms leave the correct state unknown (`is_all_corrupt`): one is for id 0,
+        // or the voters without an alarm are not a majority. In that case all members serve reads and reject writes, as in etcd.
         let must_quarantine = machine.is_corrupt(self.ctx.id()) && !machine.is_all_corrupt();
         if must_quarantine == self.ctx.quarantined.swap(must_quarantine, Ordering::Relaxed) {
             return;
@@ -198,7 +198,7 @@ impl CorruptionChecker {
         };
         self.ctx.counters().corruption_mismatches.inc();
         // If the majority agrees with this member, it raises alarms for the others and starts. In all other cases it refuses to start, and
-        // `doubt` warns the operator if its state may still be the correct one.
+        // `doubt` warns the operator if this member's state may still be the correct one.
         let doubt = match verdict {
             HashOutcome::Wrong(wrong) if !wrong.contains(&self.ctx.id()) => {
                 tracing::error!(revision, members = hex_list(&wrong), "some members' state differs from the majority's");
@@ -282,7 +282,8 @@ impl CorruptionChecker {
         }
     }
 
-    /// Acts on the leader's comparison: raises alarms if a mismatch is confirmed. Returns false if the comparison should be made again.
+    /// Acts on the leader's comparison: raises alarms if a mismatch is confirmed. Returns true if the check is finished: all members were
+    /// compared and agree, or the alarms were raised. Returns false if it should be repeated later.
     async fn act_on(&self, comparison: Comparison, open: &mut OpenMismatches) -> bool {
         let is_complete = comparison.skipped.is_empty();
         let finding = if comparison.verdict() == HashOutcome::Equal {
@@ -318,7 +319,8 @@ impl CorruptionChecker {
         is_raised
     }
 
-    /// Repeats a comparison that found a mismatch, with recomputed hashes, until the mismatch is cleared or confirmed.
+    /// Repeats a comparison that found a mismatch, with recomputed hashes, until the mismatch is cleared or confirmed, but at most
+    /// [`REPEATS_MAX`] times. `limit` is the timeout of each hash.
     async fn confirm(&self, first: Comparison, suspects: &mut Suspects, limit: Duration) -> Finding {
         let mut first = Some(first);
         let mut finding = Finding::Unconfirmed;
@@ -450,9 +452,9 @@ impl CorruptionChecker {
                 let skipped = format!("it has applied only revision {}", self.ctx.store().revision());
                 return Ok(HashResponse { skipped, lacks_revision: has_entry && !machine.is_halted(), ..HashResponse::default() });
             }
-            // The same entries must lead to the same revision. So a member that has applied the requester's entries and still lacks the
-            // revision has diverged; any other only lags. The loop reads the revision again after this check, so a member that applies
-            // the entries in between is not taken for diverged.
+            // The same entries must lead to the same revision. So if this member lacks the revision although it has applied the requester's
+            // entries, it has diverged. If it has not applied them, it only lags. The loop reads the revision again after this check, so a
+            // member that applies the entries in between is not taken for diverged.
             has_entry = request.index > 0 && machine.applied_log_id().is_some_and(|id| id.index >= request.index) && !machine.is_halted();
             self.ctx.pause(REVISION_POLL_INTERVAL).await?;
         }

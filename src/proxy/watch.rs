@@ -1,5 +1,5 @@
-//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store. The mirror is the
-//! proxy's local copy of some prefixes, and a watch that starts there is called *local*.
+//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the *store*, the cluster behind the proxy,
+//! or the *mirror*, the proxy's own copy of some prefixes. A watch that starts at the mirror is called *local*.
 //!
 //! One loop serves each stream. It reads the caller's requests, creates and cancels the watchers, and turns their messages into responses.
 //!
@@ -51,7 +51,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a stream that requires a leader checks whether the store is unreachable.
 pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often local watches report their progress.
+/// How often local watches with `progress_notify` report their progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the responses of a new stream.
@@ -98,8 +98,8 @@ struct WatchStream {
     requires_leader: bool,
     /// `None` once the caller has closed its side.
     requests: Option<Requests<WatchRequest>>,
-    /// The creations in flight, in request order. The outer error means that there is no memory for a watch. It ends the stream, so that
-    /// the caller creates its watches again.
+    /// The creations in flight, in request order. A creation fails as a whole if there is no memory for the watch. That ends the stream, so
+    /// that the caller creates its watches again. All other errors are inside `Created`.
     creations: FuturesOrdered<BoxFuture<'static, Result<(WatchCreateRequest, [Charge; 2], Created)>>>,
     /// The request that was read last, until it is handled. Unless it is a create request, it waits for all creations in flight.
     held: Option<RequestUnion>,

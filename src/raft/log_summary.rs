@@ -1,5 +1,5 @@
-//! Builds the [`LogSummary`] of one server's data or of a backup. Its *last write* is the last log entry that may hold a client's write.
-//! Recovery compares summaries to find out which writes it would lose.
+//! Builds the [`LogSummary`] of one server's data or of a backup. A summary's *last write* is the last log entry that may hold a client's
+//! write. Recovery compares summaries to find out which writes it would lose.
 //!
 //! # Invariants
 //! - The last write is an upper bound. An entry that cannot be examined counts as a write. A write counts even if its entry is not known to
@@ -19,8 +19,7 @@ use crate::raft::log::decode;
 use crate::raft::timeline::forks;
 use crate::storage::wal::{LogEntry, LogId, Wal};
 
-/// Maximum entries that are examined in one search for the last write. At this limit the search stops, and the entry that it has reached
-/// counts as the last write.
+/// The search for the last write stops after this many entries. The entry that it has reached then counts as the last write.
 const EXAMINED_MAX: u64 = 100_000;
 
 impl LogEnd {
@@ -34,9 +33,9 @@ impl LogEnd {
     }
 }
 
-/// Whether an entry may change keys or users on a client's behalf. The end of a lease does not count, because the lease would also expire
-/// in a cluster that replaces this one. Nor does the creation of the root user by a new cluster's own members. An entry that cannot be
-/// decoded counts as a write.
+/// Whether an entry may change keys or users on a client's behalf. The expiry or revocation of a lease does not count, because the lease
+/// would also expire in a cluster that replaces this one. The creation of the root user by a new cluster's own members does not count
+/// either. An entry that cannot be decoded counts as a write.
 pub(crate) fn is_write(entry: &LogEntry) -> bool {
     let writes = |command: &Command| {
         let is_by_member = command.caller.as_ref().is_some_and(|caller| caller.is_host);

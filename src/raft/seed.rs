@@ -27,7 +27,7 @@ pub(crate) const BATCH_BYTES: usize = 2 << 20;
 /// The memory that a record takes in a batch beyond its own bytes, as measured. For small records this is most of a batch's memory.
 const RECORD_MEMORY_BYTES: usize = 200;
 
-/// History options for a single pass, where a cache would only waste memory.
+/// History options with a minimal cache, for a single pass, in which a larger cache would only waste memory.
 pub(crate) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, unwritten_bytes: TAIL_BYTES_HIGH, log_barrier: None };
 
 /// A metadata key and its value.
@@ -35,7 +35,7 @@ pub(crate) type Meta = (&'static [u8], Bytes);
 
 /// The Raft state with which a member first starts.
 pub(crate) struct Seed {
-    /// The last entry of the state.
+    /// The last log entry that the state has applied.
     last: LogId,
     membership: StoredMembership,
     vote: Vote,

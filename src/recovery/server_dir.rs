@@ -61,8 +61,8 @@ impl ServerDir {
         Ok((log, is_whole))
     }
 
-    /// The summary of the readable log, with the [timeline](crate::raft::timeline) in the server's verdicts. `None` if the log is empty or
-    /// unusable.
+    /// The summary of the readable log, which takes its [timeline](crate::raft::timeline) from the verdict `file`, or else from the state.
+    /// `None` if the log is empty or unusable.
     pub(super) fn stored_summary(&self, file: &VerdictFile) -> Result<Option<LogSummary>> {
         let mut timeline = file.timeline.clone();
         // Release 0.1.4 stored the timeline only in the state, which is costly to open. Cache it in the verdict file for the next call; a
@@ -76,9 +76,9 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        // `lost_writes` describes this server's last writes, if it has left for a successor cluster that lacks them. Health warns of that
-        // loss until an operator consents to it. A restore over the old cluster's directories counts as consent, unless this server was
-        // still taking writes, which `has_recent_write` records. Without lost writes the flag does not matter, and is cleared.
+        // `has_recent_write` matters here only if this server has left for a successor that lacks its last writes (`lost_writes`). The
+        // health report warns of that loss until an operator consents to it. A restore over the old cluster's directories normally counts
+        // as consent. The flag prevents that: the server was still taking writes, so the operator cannot have known of them all.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }
@@ -92,8 +92,8 @@ impl ServerDir {
         backup::inspect(&InspectOptions { wal_dir: self.wal_dir.clone(), save: Some(file.to_owned()), ..InspectOptions::new(&self.path) })
     }
 
-    /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. The revision is read from the saved
-    /// backup, because the log does not record it.
+    /// The last revision of this server's set-aside data. The log does not record it, so it is read from the backup that
+    /// [`save_given_up`](Self::save_given_up) made. `None` if there is no usable backup.
     pub(super) fn given_up_revision(&self, log_summary: &LogSummary) -> Result<Option<i64>> {
         // The backup is in the data directory. That is `path` itself, or one or two levels above it, as for `old-<time>/server`.
         for file in self.path.ancestors().take(3).map(|dir| given_up_file(log_summary, dir)) {

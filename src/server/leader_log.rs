@@ -1,4 +1,4 @@
-//! Logs each new leader, and the loss of one, with names and the reason.
+//! Logs each election or loss of a leader, with the members' names and the reason.
 //!
 //! ```text
 //! INFO elected leader   leader="b (91bc…)" term=3 previous="a (8211…)" reason="the connection to it is lost"
@@ -15,7 +15,7 @@ use crate::telemetry::status::{Leader, LocalHealth};
 /// Remembers the leader between two calls of [`observe`](Self::observe).
 #[derive(Default)]
 pub(super) struct LeaderLog {
-    /// The leader's id and term.
+    /// The live leader's id and term at the last call; `None` if there was no such leader.
     current: Option<(u64, u64)>,
     /// The last leader, while there is none.
     departed: Option<Departed>,

@@ -1,8 +1,8 @@
 //! Prints a large message as JSON while it is received, so that neither the message nor its JSON is ever entirely in memory.
 //!
-//! The printer takes each *run* of consecutive buffered fields that have the same field number, and converts it as if it were a whole
-//! message. It then joins the resulting JSON fragments. If a nested message is itself large, the printer descends into it instead of
-//! buffering it. In this example, `|` separates the runs, and the third `kvs` has arrived later than the first two:
+//! A *run* is a sequence of buffered fields with the same field number. The printer converts each run as if it were a whole message, and
+//! joins the resulting JSON fragments. If a nested message is itself large, the printer descends into it instead of buffering it. In this
+//! example, `|` separates the runs, and the third `kvs` has arrived later than the first two:
 //!
 //! ```text
 //! header | kvs kvs | kvs | count      ->      {"header":{..}  ,"kvs":[a,b  ,c  ],"count":"3"}
@@ -119,7 +119,7 @@ impl Open {
     }
 }
 
-/// The head of the first field; `None` if it is incomplete.
+/// The head of the first field; `None` if the head is incomplete or malformed, or begins or ends a group.
 fn head(bytes: &[u8]) -> Option<Head> {
     let mut rest = bytes;
     let (number, kind) = decode_key(&mut rest).ok()?;

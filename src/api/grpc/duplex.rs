@@ -2,7 +2,7 @@
 //!
 //! The handler gets the requests as a stream, and returns its [`Replies`]. These are polled only while the connection has *room*, that is,
 //! while the memory limits allow it another message that the client has not read yet. A client that does not read therefore gets no further
-//! responses. Lease renewals are exempt.
+//! responses. Only streams of lease renewals are polled regardless of room.
 //!
 //! # Invariants
 //! - An idle stream holds no buffer. Each batch of responses is encoded into a new buffer, which is freed once the client has read it.
@@ -82,7 +82,7 @@ pub(in crate::api) fn begin_message(len: usize, appended: usize, out: &mut Bytes
     Ok(())
 }
 
-/// Serves a stream until its replies fail, or the client resets it.
+/// Serves a stream until its replies return the final status, its deadline passes, or the client resets it.
 pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     mut call: ServerCall,
     in_flight: InFlight,
@@ -104,8 +104,8 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     let headers = call.headers.clone();
     let in_flight = Arc::new(in_flight);
 
-    // The request stream and the returned future share the call. It must stay counted against the limits even after the client has closed
-    // its side, and the request stream has been dropped.
+    // The request stream reads from the call, and may be dropped once the client has closed its side. The returned future holds the call
+    // too, so that it stays counted against the limits until the end.
     let call = Arc::new(tokio::sync::Mutex::new(call));
     let requests = requests(call.clone(), in_flight.clone());
     let mut replies = open(OpenedStream { headers, credentials, account: usage.account.clone(), requests });
@@ -193,8 +193,8 @@ fn next_part(parts: &mut std::vec::IntoIter<Bytes>, usage: &Arc<ConnectionUsage>
     Some(usage.counted(Payload::Message, joined.into()))
 }
 
-/// Encodes the responses that are ready into one buffer. Also returns what follows that buffer: the shared parts of the last response, if
-/// any, or the status that ends the stream.
+/// Encodes the responses that are ready into one buffer. Returns that buffer, and either the shared parts of its last response, if any, or
+/// the status that ends the stream.
 fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFlight) -> Poll<(BytesMut, Result<Vec<Bytes>, Status>)> {
     let mut out = BytesMut::new();
     while out.len() < BATCH_BYTES {

@@ -44,10 +44,11 @@ impl Sending {
             let sizes = member.long_reads.run(move |allowance| unmeasured.measure(&mut sizes, allowance).map(|()| sizes)).await?;
 
             // Reserve memory once, and reuse it for all chunks, because waiting again could deadlock. After the first chunk, a watch
-            // through the JSON gateway holds memory for the conversion to JSON. It would wait for read memory, while the calls that hold
-            // read memory wait for conversion memory.
+            // through the JSON gateway holds memory for the conversion to JSON. If it then waited for read memory, the calls that hold read
+            // memory could in turn be waiting for conversion memory.
             let bytes = 2 * (CHUNK_BYTES + sizes.largest);
             let charge = if holds_read_memory { account.charge(Queued::Reads, bytes) } else { account.admit_step(bytes).await? };
+            // The stream's state includes the bytes that are `left` to send, and the charge, which is thus held until the end.
             let begin = (member, head, revision, sizes.total, charge);
             Ok(stream::try_unfold(begin, move |(member, head, mut revision, left, charge)| async move {
                 if left == 0 {

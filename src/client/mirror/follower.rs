@@ -1,7 +1,7 @@
 //! The task that keeps a mirror up to date.
 //!
-//! The mirror's reads go to a *source*: either a *copy* of the keys in memory, or the store of the member in this process. The task takes
-//! these steps:
+//! The mirror's reads go to a *source*: either a *copy* of the keys in memory, or the store of the member in this process. On its own, "the
+//! store" means the cluster whose keys are mirrored. The task takes these steps:
 //! 1. It lists the keys for a new copy. A member's store needs no listing.
 //! 2. It watches the keys, and applies their changes to the copy. A member's store updates itself, so there the watches only signal changes
 //!    and progress.
@@ -109,7 +109,8 @@ async fn keep_following(shared: &Arc<Shared>) {
     }
 }
 
-/// Follows the store until the keys have to be fetched again.
+/// Follows the store. Returns `Ok` when the keys have to be fetched again, as after a compaction or a restore. The caller starts over after
+/// an error too.
 ///
 /// `member` is the member in this process, if there is one. `is_replaced` is set while the mirror still shows the keys of a store that has
 /// since been restored or replaced. The caller sets the flag, and this function clears it once reads go to a source with the new store's
@@ -321,8 +322,8 @@ impl Follower<'_> {
         let mut idle_checks = pin!(Fuse::terminated());
         let mut next_idle_check = Instant::now();
 
-        // The loop's value says whether the copy's history differs from the store's. It does after a restore, and after events that came
-        // too late.
+        // The loop ends with true if the copy's history differs from the store's: after a restore, or after events that an idle check has
+        // overtaken. It ends with false if the copy is correct, but cannot be continued.
         let is_history_invalid = loop {
             self.apply()?;
 
@@ -348,8 +349,8 @@ impl Follower<'_> {
                     }
                 }
                 () = shared.refresh.notified() => {
-                    // A caller has asked for progress. A watch has an `opening` only if its server ignores the request, and then needs an
-                    // idle check.
+                    // A caller has asked for progress. If a watch's server ignores such requests (`opening_without_progress` is `Some`), an
+                    // idle check is needed instead.
                     for watch in &mut self.watches {
                         watch.watcher.request_progress();
                         self.is_refresh_due |= watch.watcher.opening_without_progress().is_some();
@@ -423,7 +424,7 @@ impl Follower<'_> {
                     // The replica recognises a deletion by its version 0.
                     let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
                     watch.position = event.kv.mod_revision;
-                    // Version 1 creates a key.
+                    // Update the key count: version 1 is a new key, and version 0 a deleted one.
                     watch.idle.keys += i64::from(version == 1) - i64::from(version == 0);
                     self.pending_bytes += size_of_pair(&event.kv);
                     self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
@@ -448,8 +449,8 @@ impl Follower<'_> {
             let (revision, changes) = entry.remove_entry();
             let bytes = changes.iter().map(size_of_pair).sum::<usize>();
             if let MirrorSource::Copy(copy) = &self.source {
-                // The sum is a cheap upper bound: it ignores the pairs that the changes replace. Compute the exact size only if this bound
-                // exceeds the limit.
+                // Adding `bytes` gives a cheap upper bound for the copy's new size: it ignores the pairs that the changes replace. Compute
+                // the exact size only if this bound exceeds the limit.
                 if copy.replica.bytes() + bytes > shared.bytes_max {
                     shared.check_size(copy.replica.bytes_after(&changes)?)?;
                 }

@@ -42,13 +42,13 @@ pub(super) struct Census {
     pub answers: BTreeMap<NodeId, (String, Answer)>,
     /// The URLs of the nodes that belong to no cluster.
     pub unbound: BTreeSet<String>,
-    /// The other addresses, each with its error.
+    /// The addresses that gave no usable answer, each with the reason: the request failed, or the node belongs to another deployment.
     pub failures: BTreeMap<String, String>,
     /// A warning for each address in `failures` whose node responded at first, but then failed to report its sources.
     incomplete: Vec<String>,
-    /// The time at which the last answer arrived. If the survey has then waited for silent nodes for longer than [`ANSWER_AGE_MAX`], the
-    /// answers are stale, and the survey is repeated without the silent nodes, which is quick. The age is not measured from the survey's
-    /// start, because a slow backup store would then cause a repetition that is just as slow.
+    /// The time at which the last answer arrived. `survey_sources` measures the age of the answers from this time, so that only the wait
+    /// for silent nodes makes them stale. Measured from the survey's start, a slow backup store would make them stale too, and a second
+    /// survey would be just as slow.
     last_answer: Option<Instant>,
 }
 
@@ -121,7 +121,7 @@ impl Census {
         warnings
     }
 
-    /// Decides from the answers what the recovery has to do. `keep` is the operator's choice between diverged histories.
+    /// Derives the recovery's next step from the answers. `keep` is the operator's choice between diverged histories.
     pub fn decide(&self, keep: Option<&str>) -> Result<Decision> {
         if self.answers.is_empty() {
             let unbound = self.unbound.iter().map(|url| format!("{url}: it belongs to no cluster"));
@@ -141,12 +141,13 @@ impl Census {
 }
 
 impl Admin {
-    /// Asks the nodes at these URLs, and all further nodes that their answers name, for their sources. The `silent` addresses are left out.
+    /// Asks the nodes at these URLs, and all further nodes that their answers name, for their sources. Skips the addresses in `silent`.
     pub(super) async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
         let first = self.survey(urls, silent, &Scope::Sources { damaged: Vec::new() }).await;
 
-        // Ask the nodes again if their answers have aged during the wait for the silent ones. Also ask again if a node has found a damaged
-        // backup. The second request names that backup, so that the other nodes which share the store can skip it.
+        // Ask the nodes again if their answers have become stale during the wait for silent nodes. The second survey skips all addresses
+        // that have failed, so it is quick. Also ask again if a node has found a damaged backup. The second request names that backup, so
+        // that the other nodes which share the store can skip it.
         let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
         if damaged.is_empty() && first.last_answer.is_none_or(|at| at.elapsed() < ANSWER_AGE_MAX) {
             return first;
@@ -159,7 +160,7 @@ impl Admin {
         second
     }
 
-    /// Asks the nodes at these URLs, except the `silent` ones.
+    /// Asks the nodes at these URLs. Skips the addresses in `silent`, which have failed in an earlier survey.
     pub(super) async fn survey(&self, urls: Vec<String>, silent: &BTreeSet<String>, scope: &Scope) -> Census {
         let mut census = Census::default();
         let mut seen = silent.clone();
@@ -233,7 +234,8 @@ impl Admin {
 /// The message of a request that has failed or timed out.
 async fn ask(client: &mut NodeClient, request: SurveyRequest, timeout: Duration) -> Result<Surveyed, String> {
     loop {
-        // The survey travels as an extension of a `Present` request. Only a node that belongs to a cluster responds with `Present`.
+        // The survey travels as an extension of a `Present` request. A node that belongs to a cluster sends the response of the same name,
+        // and any other response means that the node is unbound.
         let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
         let reply =
             client.exchange(timeout, None, &NodeRequest::Present { from: None }, Extension { command, ..Extension::default() }).await;

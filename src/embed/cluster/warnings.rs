@@ -1,8 +1,9 @@
 //! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads
 //! nowhere. Also provides the redundancy check of `/readyz?redundant`, and the summary of the clients for the status page.
 //!
-//! Most findings come from the *roster*, which holds a *contact*, the last report, for each other node. A `member` id of 0 in a report
-//! marks a client. A contact is *recent* if its node has reported within the last few poll intervals; otherwise the node is *silent*.
+//! Most warnings are derived from the *roster*, which holds one *contact* for each other node, with that node's last report. A `member` id
+//! of 0 in a report marks a client. A contact is *recent* if its node has reported within the last few poll intervals; otherwise the node
+//! is *silent*.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -37,8 +38,8 @@ pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
         return node.server.assessment();
     }
 
-    // This node is a client, but its machine may have run a server before, and the servers may not have noticed yet that it is gone.
-    // `known` has the servers that this node knows of. The machine has either the same node id, or the same address and name.
+    // This node is a client, but its machine may have run a server before, and the servers may not have noticed yet that it is gone. Look
+    // for that server among the `known` ones: it has either this node's id, or this node's address and name.
     let me = node.me();
     let is_this_machine = |server: &NodeInfo| server.node == me.node || (server.peer_url == me.peer_url && server.name == me.name);
     if node.known()?.servers.iter().any(is_this_machine) {
@@ -93,8 +94,8 @@ fn tls_warning(node: &NodeContext) -> Option<String> {
     Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
 }
 
-/// Describes a *claimant*: an older cluster that has stopped this cluster's writes before, but has not been heard from for [a
-/// while](super::claims). `None` while this cluster is read-only, for whatever reason.
+/// Describes a *claimant*: an older cluster whose [claim](super::claims) once blocked this cluster's writes, and has expired because its
+/// server is no longer heard from. `None` while this cluster is read-only, for whatever reason.
 fn claimant_warning(node: &NodeContext) -> Option<String> {
     if node.read_only_reason().is_some() {
         return None;

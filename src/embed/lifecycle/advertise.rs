@@ -3,21 +3,22 @@
 //! The node's address is the source address that the system would use to reach another node. Detecting it sends no packets, but host names
 //! must be resolved first. Detection runs at startup, without blocking the node's thread, and again if the machine loses the address.
 //!
-//! The first row that yields an address applies:
+//! The first row that yields an address applies. A route stands for its source address:
 //!
 //! ```text
 //! address                                           condition
 //! ADVERTISE_IP, or the route to an IP in JOIN       none; no name is resolved
-//! the route to a name in JOIN                       the name is the first that resolves to another machine
+//! the route to a name in JOIN                       the route is not over loopback; the first such name is used
 //! the node's previous address                       the data on disk lists this node as a server or founder
-//! loopback, for nodes on one machine                all names resolve to this machine
-//! the route to the internet                         the node has data on disk
+//! loopback, for nodes on one machine                all names resolve, and lead only to loopback
+//! the route to the internet                         the data on disk says that the node belongs to a cluster
 //! ```
 //!
 //! If no row applies, the names are resolved again, until the start timeout.
 //!
 //! # Invariants
-//! - A node that already has data does not wait for DNS resolution: it tries each name only once.
+//! - A node that already belongs to a cluster does not wait for DNS: it tries each name only once, provided that one of the last three rows
+//!   then yields an address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -90,8 +91,8 @@ pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
 /// Normally that happens when the machine has lost the address and has another one. While a link is merely down there is no other address,
 /// so the node stays as it is.
 ///
-/// `has_moved` says that the node has changed its address before, perhaps to a fallback interface. Such a node also moves while the machine
-/// still has the detected address, if no route to another node uses that address.
+/// `has_moved` says that the node has changed its address before, perhaps to a fallback interface. Such a node does not wait for the loss
+/// of `detected`: it moves as soon as all routes to other nodes use a different source address.
 pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
     let Some(detected) = detected else { return std::future::pending().await };
     until_confirmed(|| replacement(detected, has_moved, node)).await
@@ -127,8 +128,8 @@ fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<
     if sources.contains(&detected) { None } else { sources.into_iter().find(|ip| !ip.is_loopback()) }
 }
 
-/// Returns the source address for reaching the first of `names` that leads to another machine, or else a fallback. Retries until there is
-/// either. `before` is the node's previous address, and `has_data` says that the node already belongs to a cluster.
+/// Returns the source address for reaching the first of `names` whose route is not over loopback, or else a fallback. Retries until it has
+/// an address. `before` is the node's previous address, and `has_data` says that the node already belongs to a cluster.
 async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> IpAddr {
     let mut is_logged = false;
     loop {
@@ -148,7 +149,7 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
         }
 
         // No name leads to another machine, so use the fallbacks from the module docs. Loopback counts only if all names have resolved,
-        // because any other name may belong to a machine that starts later.
+        // because an unresolved name may belong to a machine that starts later.
         let internet = || if has_data { source_ip(INTERNET) } else { None };
         let local = if are_all_resolved { loopback } else { None };
         if let Some(own) = before.or(local).or_else(internet) {

@@ -16,7 +16,7 @@ use crate::server::Server;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Synchronizes until the server's data turns out to be outdated, and returns that error. The data is outdated if it makes this server the
-/// only voter, although the view lists other servers at a later log index.
+/// only voter, although the view shows that there were other servers at a later log index.
 pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     let client = server.client();
     let own_url = &driver.me.peer_url;
@@ -55,6 +55,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             driver.learn(ClusterView { decision: known.decision.clone(), servers, as_of }).await;
         }
 
+        // If the membership has an old address for this server, update it. A learner waits until it votes.
         let moved =
             members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own_url));
         if let Some(member) = moved
@@ -71,7 +72,8 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     }
 }
 
-/// The nodes of the voters, sorted. A member that has not published its client URL keeps the one from `known`, or else is left out.
+/// The nodes of the voters, sorted. If a member has not published its client URL, the URL is taken from the servers or founders in `known`.
+/// A member without a client URL or a peer URL is left out.
 fn voting_servers(known: &ClusterView, members: &[Member], listed: &BTreeMap<u64, MemberInfo>) -> Vec<NodeInfo> {
     let nodes = nodes_of(&known.decision, listed);
     let founder = |id: u64| known.decision.founders.iter().find(|founder| founder_id(&known.decision, founder) == Some(id));

@@ -19,8 +19,8 @@ pub(super) fn common_name(der: &[u8]) -> Option<String> {
     parse(der)?.subject().iter_common_name().filter_map(text).last()
 }
 
-/// The end of the common name of read-only credentials. Earlier releases would not enforce the restriction, but they cannot parse a name
-/// with this suffix, and so refuse the certificate.
+/// The suffix of the common name that marks credentials as read-only. Earlier releases would not enforce the restriction, but they cannot
+/// parse a name with this suffix, and so refuse the certificate.
 pub(super) const READ_ONLY_SUFFIX: &str = " read-only";
 
 /// The identity that a [node's certificate](super::node) claims: the node id is its common name, and the member id its organizational unit,
@@ -105,7 +105,7 @@ pub(super) fn hosts(der: &[u8]) -> Option<Hosts> {
     Some(hosts)
 }
 
-/// The start and end of a certificate's validity period.
+/// The start and end of a certificate's validity period. A time before 1970 is returned as the Unix epoch.
 pub(super) fn validity(der: &[u8]) -> Option<(SystemTime, SystemTime)> {
     let certificate = parse(der)?;
     let time = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0));

@@ -3,11 +3,12 @@
 //! - *Blocks* store records. A record too large for a block is stored in separate *chunks*.
 //! - *Dead* records, which a compaction has removed, are marked in their block's bitmap.
 //! - *Meta values* are named values beside the records, such as leases.
-//! - The *manifest* holds the expected counts, and a digest of all other values. Loading recomputes both, and compares them at the end.
+//! - The *manifest* holds the expected counts, and a digest of all stored values except itself. Loading recomputes both, and compares them
+//!   at the end.
 //!
-//! Values are streamed. Only the block descriptions, the meta values and the blocks that fit in the cache stay in memory. The dead-record
-//! bitmaps are kept only until the blocks have been read. The load order is: manifest, bitmaps, meta values, then blocks together with the
-//! chunks of their large records, since both are sorted by revision.
+//! Values are streamed. Only a description of each block (`BlockMeta`), the meta values and the blocks that fit in the cache stay in
+//! memory. The dead-record bitmaps are kept only until the blocks have been read. The load order is: manifest, bitmaps, meta values, then
+//! blocks together with the chunks of their large records, since both are sorted by revision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Replaces a member whose `member` directory cannot be renamed: a mount point, the target of a link, or a directory in an image layer. The
 //! directory stays, and its contents are exchanged.
 //!
-//! The new member starts out complete in `changing-<time>/member/`, a working directory. The steps, with names inside `changing-<time>/`:
+//! At the start, the new member is complete in `member/` inside the working directory `changing-<time>/`. In the steps below, names that
+//! end in a slash are inside that working directory, and the *real* `member` directory is the one that stays:
 //!
 //! ```text
 //! begin    1. member/ is renamed to incoming/
@@ -52,7 +53,8 @@ pub(super) fn finish(changing: &Path, member: &Path) -> Result<()> {
     files::remove_tree(&installing)
 }
 
-/// Moves the files of a member. The lock file stays, because it is held; so do the directories of this and of earlier exchanges.
+/// Moves the files of a member. Leaves the lock file, which is held, as well as `lost+found`, `restoring`, and the directories of this and
+/// of earlier exchanges.
 fn move_entries(from: &Path, to: &Path) -> Result<()> {
     let stays = |name: &str| ["LOCK", "lost+found", RESTORING].contains(&name) || name.starts_with(CHANGING) || name.starts_with(OLD);
     let entries: Vec<PathBuf> = files::list_with_prefix(from, "")?.into_iter().filter(|(name, _)| !stays(name)).map(|it| it.1).collect();

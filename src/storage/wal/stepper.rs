@@ -37,7 +37,8 @@ pub(crate) fn open(disk: Arc<SimDisk>, options: WalOptions) -> Result<(Wal, Reco
 }
 
 impl Stepper {
-    /// Writes the queued requests, each frame after a `delay`. Returns when the log has failed or was closed.
+    /// Writes the queued requests, each frame after a `delay`. In between, it runs the tasks of the `space` thread. Returns when the log
+    /// has failed or was closed.
     pub async fn drive<F: Future<Output = ()>>(self: Arc<Self>, mut delay: impl FnMut() -> F) {
         let Some(wakeup) = &self.shared.stepper else { return };
         // Whether the writer has been idle for `MARK_DELAY`. Only then does it write the *mark*, which confirms the last frame as durable.
@@ -86,6 +87,7 @@ impl Stepper {
         while idle_steps < 2
             && let Some(WriterTask::Flush) = writer.take_task(false)?
         {
+            // `published` grows whenever a step completes requests.
             let published = self.shared.lock().published;
             writer.step(WriterTask::Flush)?;
             idle_steps = if self.shared.lock().published == published { idle_steps + 1 } else { 0 };

@@ -1,13 +1,13 @@
 //! The memory for the large events of a proxy's watch. Each watch gets its own copy of an event, so many watches may have to queue for
 //! memory.
 //!
-//! The stream cannot wait for one watch. So events without memory are dropped, and their watch is paused until it gets its *turn*: a
-//! reservation for those events, which the server then sends again. A `Ticket` holds the reserved memory, or remembers the amount that it
-//! was denied.
+//! The watches share one stream from the server, which cannot wait for a single watch. So if there is no memory for some events, they are
+//! dropped, and their watch is paused until it gets its *turn*: a reservation of the memory that they need. The server then sends the
+//! events again. A `Ticket` holds the reserved memory, and remembers any amount that it was denied.
 //!
 //! ```text
 //! Free ── events ──> Holding ── the caller takes them ──> Free
-//!   └── no memory ──> Waiting ──> Granted ── the same events again ──> Holding
+//!   └── no memory ──> Holding (denied) ── release ──> Waiting ── turn ──> Granted ── the same events again ──> Holding
 //! ```
 
 use std::task::{Context, Poll, Waker};
@@ -80,7 +80,8 @@ impl EventMemory {
         };
     }
 
-    /// Waits for a turn, if the watch is short of memory.
+    /// Polls for the turn of a waiting watch, and does nothing in any other state. Returns at once: `has_turn` says whether the turn has
+    /// come, and otherwise `waker` is woken when it does.
     ///
     /// # Errors
     /// As [`Ticket::wait`].
@@ -95,7 +96,7 @@ impl EventMemory {
         Ok(())
     }
 
-    /// Frees an unused turn, because the store may be unreachable for long.
+    /// Frees an unused turn when the watch has to move to a new stream, because the server may be unreachable for a long time.
     pub fn give_up_turn(&mut self) {
         if self.has_turn() {
             self.state = State::Free;
