@@ -59,7 +59,8 @@ pub enum Error {
         what: String,
     },
 
-    /// Another process, or another server in this process, holds the data directory. A start first waits five seconds for it.
+    /// Another process, or another server in this process, holds the data directory. A start waits five seconds for the directory to be
+    /// released before it fails with this error.
     Locked {
         /// The directory.
         path: PathBuf,
@@ -267,7 +268,7 @@ pub(crate) const BEHIND: &str = "this member has fallen behind the cluster; use 
 pub(crate) const READ_ONLY: &str = "the store is read-only";
 
 impl Error {
-    /// What the error means to the caller.
+    /// The error's category, which tells the caller how to react.
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Apply(err) => err.kind(),
@@ -427,9 +428,9 @@ macro_rules! apply_errors {
     };
 }
 
-// The errors are in the order of etcd's table, except for the last group, from `InvalidAlarm` on. Those of etcd's errors that merely end a
-// call are omitted: `request canceled`, and the timeouts that only etcd distinguishes. They are not responses to the request, and the
-// client classifies them by their code.
+// The errors are in the order of etcd's table, except for the last group, from `InvalidAlarm` on. The table here omits errors that merely
+// end a call: `request canceled`, and the timeouts that only etcd distinguishes. They are not responses to the request, and the client
+// classifies them by their code.
 apply_errors! {
     /// A request without a key.
     EmptyKey = INVALID_ARGUMENT, "etcdserver: key is not provided";
@@ -519,7 +520,8 @@ apply_errors! {
     InvalidAuthMgmt = INVALID_ARGUMENT, "etcdserver: invalid auth management";
     /// Users or roles have changed since the token was issued.
     AuthOldRevision = INVALID_ARGUMENT, "etcdserver: revision of auth store is old";
-    /// A password was given for a user that has no password. This is the only error of etcd's auth store that is missing from etcd's table.
+    /// A password was given for a user that has no password. etcd's auth store returns this error, which is the only one of that store that
+    /// etcd's table omits.
     NoPasswordUser = UNKNOWN, "auth: authentication failed, password was given for no password user";
 
     /// The cluster has no leader.
@@ -630,7 +632,7 @@ impl ApplyError {
         }
     }
 
-    /// The error as Go's gRPC library prints it, which is what etcd puts into some messages.
+    /// The error as Go's gRPC library prints it, because etcd puts that text into some messages.
     pub(crate) fn as_status_text(self) -> String {
         format!("rpc error: code = {:?} desc = {self}", tonic::Code::from_i32(self.code()))
     }

@@ -5,7 +5,7 @@
 //! with ids that the others have [reserved](#reserved-ids).
 //!
 //! A member is *empty* if its data directory has no member's data. A *successor* of a cluster is one that was restored or recovered to
-//! replace it. In the diagram, "it" is the member that decides:
+//! replace it. In the diagram, "it" is the member that decides, and "first" refers to the sorted names:
 //!
 //! ```text
 //!           +-- a leader answers ----------------------- join, and replace its former member id --+
@@ -76,7 +76,7 @@ use crate::telemetry::status::Readiness;
 pub struct Standalone {
     config: Config,
     options: StandaloneOptions,
-    /// Answers the other members, with or without a server. It also holds the running member, if there is one.
+    /// Answers the other members, whether or not this member's server runs. It also holds the running member, if there is one.
     port: Arc<Port>,
     stop: CancellationToken,
 }
@@ -96,11 +96,11 @@ impl Standalone {
         let Standalone { config, stop, .. } = self;
 
         // If root runs the member in a service's directory, the service could not open the new files later. The keeper therefore hands them
-        // to the directory's owner while the member runs. It covers only the member's own subdirectories, because the data directory may
-        // hold other programs' files too; `fixtures` holds the generated certificates. `add(marker, dir)` registers `dir`, but does nothing
-        // if root owns `marker`, because the member then usually runs as root.
+        // to the directory's owner while the member runs. The data directory may hold other programs' files too, so the keeper covers only
+        // the member's own subdirectories. `fixtures` holds the generated certificates.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
+        // `add(marker, dir)` registers `dir`, unless root owns either path. If root owns `marker`, the member usually runs as root.
         keeper.add(&member, &member);
         keeper.add(&member, &certificates);
         if let Some(log) = &config.wal_dir {

@@ -94,6 +94,7 @@ pub(crate) trait Checks: Send + Sync + 'static {
 pub(crate) struct Versions {
     /// The release of etcd that quorate is compatible with.
     pub server: &'static str,
+    /// The etcd versions that are reported for the cluster and for the storage.
     pub cluster: &'static str,
     pub storage: &'static str,
 }
@@ -153,7 +154,8 @@ fn refuse_page() -> Response<ResponseBody> {
     plain_text(StatusCode::FORBIDDEN, "web pages of this origin are not allowed: see --cors\n").map(ResponseBody::whole)
 }
 
-/// A handler that adds paths or overrides built-in ones. It is called first, and returns the content type and the body.
+/// A handler that adds paths or overrides built-in ones. Given a path, it returns the content type and the body, or `None` to leave the
+/// path to the built-in handlers.
 pub(crate) type ExtraPaths = Arc<dyn Fn(&str) -> Option<(HeaderValue, String)> + Send + Sync>;
 
 /// Serves the plain HTTP paths.
@@ -313,8 +315,8 @@ impl Http {
             return respond(StatusCode::OK, kind, text);
         }
 
-        // Find the checks that the path selects: all of a list for `/livez` and `/readyz`, one for `/livez/NAME` and `/readyz/NAME`, and
-        // none for any other path.
+        // Find the checks that the path selects: the whole list for `/livez` or `/readyz`, one check for `/livez/NAME` and `/readyz/NAME`,
+        // and none for any other path.
         let second_slash = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
         let checks: &[Check] = match path.split_at(second_slash) {
             ("/livez", "") => &LIVEZ,
@@ -425,8 +427,8 @@ impl Http {
     }
 }
 
-/// The reason why `/health` fails, if it does. An *obstacle* is a known problem of the member, such as an alarm or a missing leader. Not
-/// every obstacle concerns `/health`; the reason is the first that does and that the query does not exclude. If there is none, a test read
+/// The reason why `/health` fails, if it does. An *obstacle* is a known problem of the member, such as an alarm or a missing leader. The
+/// reason is the first obstacle that concerns `/health`, and that the query does not exclude. Without such an obstacle, a test read
 /// decides.
 pub(crate) async fn health_failure(checks: &dyn Checks, serializable: bool, excluded: &BTreeSet<String>) -> Option<String> {
     let reason = |obstacle: Obstacle<'_>| match obstacle {

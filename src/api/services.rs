@@ -87,8 +87,8 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .guard(move |path, headers, certificate| {
             check_cluster(member.identity.cluster_id, headers)?;
             check_learner(member.leadership.is_learner(), path)?;
-            // The client has asked for an error if there is no leader. `admit_with_first_leader` returns that error, unless the member has
-            // just started: then it waits for a leader.
+            // A call that requires a leader fails with `NoLeader` if there is none. But if the member has just started, the call first
+            // waits briefly for a leader, and is then admitted like any other.
             if requires_leader(headers) && !member.leadership.has_leader() {
                 return admit_with_first_leader(&member, path, headers, certificate);
             }
@@ -111,7 +111,8 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             |api, call, request| kv::txn(api.member.clone(), call, request),
         )
         .unary(KV, "Compact", api, |api, call, request| async move { api.compact(&call.caller, request).await })
-        // A response with `STREAM_STALL` delays compactions, so it is abandoned if the client reads none of it for that long.
+        // The responses of RangeStream and Snapshot delay compactions, so they are abandoned if the client reads nothing for
+        // `STREAM_STALL`.
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.member.clone(), call, request))
         .duplex("etcdserverpb.Watch", "Watch", api, |api, opened| WatchStream::open(api, opened))
         .unary(LEASE, "LeaseGrant", api, |api, call, request| async move { api.lease_grant(&call.caller, request).await })

@@ -6,7 +6,7 @@
 //! | any, for standalone members or with continuous backups | the leader |
 //! | an object store | every node |
 //! | a directory on each node | the server that led at the last scheduled time, or the only server |
-//! | a shared directory | that server, and every node that has seen another node's scheduled attempt there since its own start |
+//! | a shared directory | as in the previous row, and every node that, since it started, has seen another node's scheduled attempt there |
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -72,6 +72,7 @@ impl Expectation {
         self.set(if leads { Expected::Own } else { Expected::Nothing }, environment::now());
     }
 
+    /// Changes the expectation, and passes it on to the counters. `All` is final: once it is set, this does nothing.
     fn set(&self, new: Expected, now: SystemTime) {
         let mut expected = lock(&self.expected);
         // A new leader's directory lacks the backups that other leaders made. So extend its deadline by the age of the newest backup that
@@ -87,8 +88,8 @@ impl Expectation {
         *expected = new;
     }
 
-    /// Handles a backup that another process started in this store. Only a scheduled backup shows that the store is shared, because a
-    /// manual backup may be written anywhere.
+    /// Handles an attempt at a backup that another process began in this store. A scheduled attempt shows that the store is shared, so all
+    /// backups are then expected. Any other attempt is ignored, because a manual backup may be written anywhere.
     pub fn see_foreign_attempt(&self, begun: SystemTime, now: SystemTime) {
         let Some(schedule) = &self.schedule else { return };
         if begun > now {

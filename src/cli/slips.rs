@@ -32,7 +32,7 @@ const ETCDCTL_COMMANDS: [&str; 19] = [
     "watch",
 ];
 
-/// The flags whose names contain these words take secrets.
+/// A flag's value is a secret if the flag's name contains one of these words.
 const SECRETS: [&str; 3] = ["password", "user", "token"];
 
 const QUOTE: &str = "write the value without spaces, or quote it";
@@ -54,11 +54,11 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
         return of_flag(command, word, args).filter(|_| error.kind() == ErrorKind::UnknownArgument);
     }
 
-    // Leave the error to clap if `word` was not typed.
+    // The search for a cause needs the position of `word` in `args`. If `word` is not there, leave the error to clap.
     if !args.contains(word) {
         return None;
     }
-    // If no cause is found, report `word` without one.
+    // If there is no stray word, `stray` is `word` itself and `cause` is empty, so the message names only `word`.
     let (stray, cause) = cause_of(command, word, args).unwrap_or((word, String::new()));
     // The cause names the flag before the word. If that flag takes a secret, the word may be part of the secret, so hide it.
     let is_secret = SECRETS.iter().any(|secret| cause.contains(secret));

@@ -69,7 +69,7 @@ impl Backup {
 struct BackupSource {
     backend: ClientBackend,
     chunks: BoxStream<'static, Result<Bytes>>,
-    /// The stream ends after an error, which must not look like the end of a complete backup.
+    /// The first error, which every later call repeats. `chunks` ends after an error, and that must not look like a complete backup.
     failure: Option<Error>,
 }
 

@@ -20,11 +20,12 @@ pub(super) const MIRROR_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct Gate {
     writes: watch::Sender<Option<String>>,
     linearizable_reads: watch::Sender<Option<String>>,
-    /// Answers serializable reads while linearizable ones are refused, or no server answers in time.
+    /// Answers serializable reads while linearizable ones are refused, and also when no server answers within [`MIRROR_DELAY`].
     mirror: Mutex<Option<Mirror>>,
 }
 
 impl Gate {
+    /// Sets both switches. Each argument is the reason for refusing those calls, or `None` to allow them.
     pub fn set(&self, writes: Option<&str>, linearizable_reads: Option<&str>) {
         for (current, reason) in [(&self.writes, writes), (&self.linearizable_reads, linearizable_reads)] {
             if current.borrow().as_deref() != reason {

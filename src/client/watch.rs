@@ -95,6 +95,7 @@ enum LocalStore {
 }
 
 impl LocalWatch {
+    /// `revision` is the store's revision when it created the watch.
     fn new(store: LocalStore, mut cursor: Cursor, revision: i64) -> Box<LocalWatch> {
         let requested_start = cursor.next();
         cursor.record_creation(revision);
@@ -146,8 +147,8 @@ impl Watch {
         match self.backend.clone() {
             ClientBackend::InProcess(member) => self.open_locally(&member, cursor),
             ClientBackend::Remote(remote) => {
-                // `is_notified` would make this client produce a progress notification every few seconds. It adds none here, because the
-                // server sends periodic notifications if the request asks for them.
+                // With `is_notified`, the client itself delivers a progress notification every few seconds. A remote client leaves that to
+                // the server, which sends periodic notifications if the request asks for them.
                 let is_notified = false;
                 self.source = WatchSource::Remote(remote.watch(cursor, is_notified));
             }
@@ -170,7 +171,7 @@ impl Watch {
             }
         }
 
-        // The previous source may have left a request unanswered.
+        // The previous source may have left a progress request unanswered.
         if self.wants_progress {
             self.request_progress();
         }

@@ -9,12 +9,13 @@
 //!
 //! | refusal | stops this member if |
 //! |---|---|
-//! | removed | it has applied its removal, or is known to share a history with the peer, or a condition of the next row holds |
 //! | another data directory | it holds no data, its own membership omits it, or the voters that accept it are too few for a quorum |
-//! | duplicate | it has no leader. The other process is alive, because the peer has just had a response from it |
+//! | removed | it has applied its removal, or is known to share a history with the peer, or a condition of the previous row holds |
+//! | duplicate | it has no leader, and has run for two election timeouts. The other process is alive: it has just answered the peer |
 //!
 //! # Invariants
-//! - One member from another history never stops a majority. It is refused in turn, so it takes no part in their elections or their log.
+//! - One member from another history never stops a majority. The majority refuses that member in turn, so it takes no part in the
+//!   majority's elections or log.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -53,7 +54,7 @@ impl Refusals {
         Refusals { ctx, refusers: Mutex::default() }
     }
 
-    /// Handles a refusal by member `by`. Returns whether this member stops.
+    /// Handles a refusal by member `by`, whose message is `reason`. Returns whether this member stops.
     pub fn handle(&self, by: u64, reason: &str) -> bool {
         let ctx = &self.ctx;
         let id = ctx.id();

@@ -3,7 +3,8 @@
 //! The directory is locked only during a change, and read anew for each decision. So a member that waits without data notices a disk that
 //! is mounted late, or a restore by the operator, and stops waiting.
 //!
-//! The data of a former member is *set aside*: it is moved to a subdirectory `old-<time>`, and kept.
+//! The data of a former member is *set aside*: it is moved to a subdirectory `old-<time>`, and kept. A *retired* member is marked as
+//! removed, and never runs again. A *staged* member is one that a recovery has built in a subdirectory, but has not installed yet.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ const FIRST_START: &str = "first-start";
 /// not restore that cluster by itself, even after a restart.
 const SEEN_RUNNING: &str = "seen-running";
 
-/// A recovery builds its new member in the subdirectory `RECOVERING`. Once its checks have found no sign that the lost cluster still runs,
+/// A recovery builds its new member in the subdirectory `RECOVERING`. If the recovery then finds no sign that the lost cluster still runs,
 /// it renames that directory to `RECOVERED`. From then on, every start resumes the installation of that member. A crash can leave the
 /// installation half done, because the state and a log in a separate `--wal-dir` cannot be replaced in one atomic step.
 pub(super) const RECOVERING: &str = "recovering";
@@ -109,7 +110,8 @@ pub(super) fn retire(config: &Config) -> Result<()> {
 }
 
 /// Deletes the member `blank`. A [blank](crate::server::is_blank) member has not yet received an entry that could hold a write, so no data
-/// is lost. Does nothing if the directory now holds another member, because another disk was mounted there.
+/// is lost. Does nothing if the directory now holds another member, because another disk was mounted there. Retires the member instead if
+/// the directory has set-aside data.
 pub(super) fn discard(config: &Config, blank: &Identity) -> Result<()> {
     if dir::identity_in(&member_dir(config))?.as_ref() != Some(blank) {
         return Ok(());
@@ -205,7 +207,7 @@ pub(super) fn peer_urls(config: &Config) -> Result<Vec<String>> {
     Ok(open(config)?.peers().into_iter().flatten().flat_map(|(_, urls)| urls).collect())
 }
 
-/// See [`SEEN_RUNNING`]; 0 if there is no such cluster.
+/// The cluster id in the file [`SEEN_RUNNING`]; 0 if there is none.
 pub(super) fn seen_running(config: &Config) -> Result<u64> {
     let path = member_dir(config).join(SEEN_RUNNING);
     let text = if_usable(fs::read_to_string(&path).map_err(|err| Error::io("read", &path, err)))?;

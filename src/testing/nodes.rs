@@ -17,8 +17,8 @@ use crate::storage::files::remove_tree;
 /// Supervised [`Node`]s on loopback, numbered from 0. The first three nodes are servers, and the others are clients. With fewer than three
 /// nodes, only the first is a server.
 ///
-/// It dereferences to the servers' [`Controls`], which inject faults. Faults apply only to the requests of client nodes, because a server
-/// calls its own member in-process. Dropping the set stops the nodes, blocks until they have stopped, and removes their data.
+/// The set dereferences to the servers' [`Controls`], which inject faults. Faults apply only to the requests of client nodes, because a
+/// server calls its own member in-process. Dropping the set stops the nodes, blocks until they have stopped, and removes their data.
 pub struct TestNodes {
     controls: Arc<Controls>,
     slots: Vec<Slot>,
@@ -86,11 +86,12 @@ impl TestNodes {
         self.slots.get(number)?.node.as_ref()
     }
 
-    /// Restores the initial state: all nodes are running, as a new cluster with an empty store, and no fault is pending. Each node is a new
-    /// instance with a new client.
+    /// Stops all nodes, deletes their data, clears all faults, and starts the nodes again as a new cluster with an empty store. Each node
+    /// is a new instance with a new client.
     ///
     /// # Errors
-    /// `Config` if a node was configured with a directory of the caller's; `Io`; the errors of [`restore_quorum`](Self::restore_quorum).
+    /// `Config` if a node's data or log is outside the set's temporary directory; `Io`; the errors of
+    /// [`restore_quorum`](Self::restore_quorum).
     pub async fn reset(&mut self) -> Result<()> {
         let configs = self.slots.iter().map(|slot| &slot.config);
         let dirs: Vec<_> = configs.flat_map(|config| config.wal_dir.iter().chain([&config.data_dir])).cloned().collect();

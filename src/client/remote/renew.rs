@@ -63,6 +63,7 @@ const SPARE_AGE_MIN: Duration = Duration::from_secs(1);
 /// How long the stream of an answered renewal may take to end.
 const STREAM_END_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The member that an urgent attempt asks: over the current connection, or over the spare connection to a destination.
 #[derive(Clone)]
 enum Target {
     Current(MemberConnection),
@@ -153,8 +154,8 @@ impl RemoteBackend {
 
         // The destination of the current member, until that member has answered. Even a refusal shows that it is not silent.
         let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.destination.clone()));
-        // Renews at one member, and returns a nested `Result`. After an outer error, `renew_urgently` keeps trying; the inner result is
-        // final.
+        // Renews at one member, and returns a nested `Result`. `Err(_)` makes `renew_urgently` keep trying. `Ok(answer)` ends the attempt,
+        // and `answer` is then the response or a final error.
         let ask = |target: Target| async move {
             let connection = match target {
                 Target::Current(connection) => connection,
@@ -174,7 +175,8 @@ impl RemoteBackend {
             };
 
             // If `unanswered` is still set, another member has answered before the current one. After an election all members answer at
-            // once, so give the current member a moment. If it has not answered by then, mark it as silent and move the client here.
+            // once, so give the current member a moment. If it has not answered by then, mark it as silent, and send the client's further
+            // calls to the member that has answered.
             if lock(unanswered).is_some() {
                 self.timers.sleep(RETRY.min(timeout / 4)).await?;
             }

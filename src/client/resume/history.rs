@@ -1,8 +1,8 @@
 //! Detects that a store was restored from a backup while a watch was disconnected.
 //!
 //! A restored store reuses the lost revisions for other writes, and `etcdutl snapshot restore` keeps the cluster ID. A watch that resumed
-//! at its old position would miss changes, and would never learn that some delivered changes were lost. So each new stream is checked
-//! against the history that its watches have seen:
+//! at its *position*, the first undelivered revision, would miss changes, and would never learn that some delivered changes were lost. So
+//! each new stream is checked against the history that its watches have seen:
 //!
 //! | check | detects |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | a *replay*: the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
 //! If the store lacks a change that a watch has seen, it was restored, and the client's epoch ends. If the store has a change that the
-//! watch has *not* seen, only the watches of that check end. An unseen change does not prove a restore, because etcd's proxy can drop
-//! events. That happens when the proxy merges a watch that is catching up with another watch.
+//! watch has *not* seen, the epoch continues, and only the watches that were being checked end. An unseen change does not prove a restore,
+//! because etcd's proxy can drop events. That happens when the proxy merges a watch that is catching up with another watch.
 //!
 //! Watches that come from the same source, such as one stream, have seen the same history. Each has its own replay, but they share the
 //! other checks: one [`HistoryCheck`] of a few reads. A watch that follows a read of one key, or of an empty range, replays nothing before
@@ -123,7 +123,7 @@ impl SeenHistory {
     }
 
     /// The history as of a read. `found` is the watch's single key, or `None` if the watch's range was empty. The check repeats that read,
-    /// so the watch replays nothing before it. The watch's keys must include the client's namespace.
+    /// so the watch need not replay earlier revisions. The watch's keys must include the client's namespace.
     pub fn of_read(watch: &WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> SeenHistory {
         let key = first_key(&watch.key);
         let seen = SeenHistory { revision, quiet_after: revision, follows_read: true, ..SeenHistory::default() };
@@ -143,8 +143,8 @@ impl SeenHistory {
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.
     pub fn record_start(&mut self, start: i64, revision: i64) {
-        // Only the first creation counts. The watch has seen nothing from `start` on, and a `start` in the future is beyond what the store
-        // has reached. So take the lower of `start - 1` and the store's revision.
+        // Only the first creation counts. The watch has seen nothing from `start` on, and a `start` in the future is beyond the store's
+        // revision. So take the lower of `start - 1` and the store's revision.
         if self.revision == 0 {
             self.revision = revision.min(start - 1);
             self.quiet_after = self.quiet_after.max(start - 1);
@@ -254,8 +254,8 @@ impl HistoryCheck {
         self
     }
 
-    /// Returns the store's revision if its history differs, or if the watches' epoch has ended. Ends that epoch if the difference proves
-    /// a restore.
+    /// Returns `None` if the watches can continue. Returns the store's revision if its history differs, or if the watches' epoch has ended.
+    /// Ends that epoch if the difference proves a restore.
     ///
     /// # Errors
     /// Those of `read`.
@@ -276,8 +276,8 @@ impl HistoryCheck {
             return restored();
         }
 
-        // Look for each write at up to three revisions: `read_at`, `unchanged_at`, and the current one. `None` means that a revision was
-        // compacted, so the next one has to decide.
+        // Look for each write at up to three revisions: `read_at`, `unchanged_at`, and the current one. `is_last_at` returns `None` if a
+        // revision was compacted, and the next one then has to decide.
         let mut has_missed_a_change = false;
         for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
             match write.is_last_at(&read, *read_at).await? {

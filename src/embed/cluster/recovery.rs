@@ -1,4 +1,4 @@
-//! A node's part in a [recovery](crate::embed::recovery): its promise, its sources and orders, and the verdicts of its server.
+//! A node's part in a [recovery](crate::embed::recovery): the node's promise, sources and orders, and its server's verdicts.
 //!
 //! A *source* is data from which the node could rebuild the cluster, and an *order* is an operator's request to do so. Before an order,
 //! each node *promises* to support only the chosen node, so that two operators cannot start two recoveries. The [`Arbiter`] decides what
@@ -85,7 +85,7 @@ impl RecoveryState {
     /// Promises to support only the recovery at `chosen`.
     ///
     /// # Errors
-    /// `Busy` while a promise to another node lasts.
+    /// `Ineligible`, with the reason `Busy`, while a promise to another node lasts.
     pub fn promise(&self, chosen: NodeId) -> Result<()> {
         let now = Instant::now();
         let mut promise = lock(&self.promise);

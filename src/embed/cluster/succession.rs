@@ -14,20 +14,21 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::config::EmbedConfig;
 
-/// A pending replacement of a server by this node. It outlives the node's change of role.
+/// A pending replacement of a server by this node. This value is kept while the node changes from client to server.
 #[derive(Clone)]
 pub(in crate::embed) struct Succession {
     predecessor: NodeInfo,
     began: Instant,
-    /// The succession has failed if no member runs after this time.
+    /// The succession has failed if this node's member does not run this long after `began`.
     timeout: Duration,
 }
 
 impl Succession {
-    /// The succession that is due for a supervised node which has just joined its cluster. `None` in these cases:
+    /// The succession that is due for a node that was started by `Node::supervise`, and has just joined its cluster. `None` in these cases:
     /// - The node may not become a server.
     /// - It is already a server, and its promotion is complete.
-    /// - No server has the node's id or name.
+    /// - No server is its predecessor. A predecessor has the node's id, or its name and address. If `replace_after` is set, the name alone
+    ///   suffices, provided that only one server has that name.
     pub fn due(node: &NodeContext, config: &EmbedConfig) -> Option<Succession> {
         let is_full_server = node.role() == Role::Server && node.driver.promotion.is_none();
         if !config.eligible || is_full_server {
@@ -58,7 +59,7 @@ impl Succession {
         let is_in_time = self.began.elapsed() < self.timeout;
         let Some(node) = node else { return is_in_time };
 
-        // Once the member runs, wait until it votes, has the data, and the member that it replaces is gone.
+        // Once the member runs, the timeout no longer applies. Wait until it votes, has the data, and its predecessor is gone.
         if let Some(member) = node.member() {
             // A member publishes itself once it has caught up.
             let members = member.membership.members().1;
@@ -66,8 +67,8 @@ impl Succession {
             return !own.votes || !own.published || own.member.replaces.iter().any(|replaced| members.contains_key(replaced));
         }
 
-        // No member runs yet. Keep waiting if this node has been promoted, or may still be promoted because its predecessor is a listed
-        // server that is down.
+        // No member runs yet. Keep waiting until the timeout if this node has been promoted, or may still be promoted because its
+        // predecessor is a listed server that is down.
         let predecessor = self.predecessor.node;
         let is_listed = node.known().is_none_or(|known| known.servers.iter().any(|server| server.node == predecessor));
         let is_alive = node.roster.get(predecessor).is_some_and(|contact| contact.is_recent());

@@ -1,5 +1,5 @@
-//! Detects a member that wrongly believes that it is the only voter. This happens if the cluster grows from one voter to several, and the
-//! first member's machine is then rolled back to a time before the growth.
+//! Detects a member that wrongly believes that it is the only voter. A member believes so if the cluster grows from one voter to several,
+//! and the first member's machine is then rolled back to a time before the growth.
 //!
 //! If a rolled-back member's log lists other voters, the member cannot be elected without them, and catches up from them. A sole voter
 //! would elect itself, and start a second history. So it must be stopped before Raft runs, on evidence from outside its log: see
@@ -68,7 +68,8 @@ pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Res
 /// term of its last log entry. `is_sole_voter_committed` says whether the membership that makes it the sole voter is committed.
 ///
 /// A sole voter can have another leader in only one case: the cluster had two voters, and the other one is removing itself. That member
-/// may lead until its removal is committed. Such a leader passes two checks:
+/// may lead until its removal is committed. Such a leader meets both of these conditions, so a leader that fails either is from a lost
+/// history:
 ///
 /// - This member has voted for it, because it could not be elected otherwise. A leader of an earlier term than `own` is exempt: its
 ///   message may just be late, and Raft rejects it anyway.
@@ -79,7 +80,8 @@ fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_sole_voter_c
     let has_voted_for_leader = (term, leader.leader_id.voted_for) == (own.leader_id.term, own.leader_id.voted_for);
     let was_elected_without_own_vote = term >= own.leader_id.term && !has_voted_for_leader;
 
-    // The first check is not enough: this member may have adopted the leader's vote from a learner's response, without ever granting it.
+    // The first condition is not enough: this member may have adopted the leader's vote from a learner's response, without ever granting
+    // it.
     let was_elected_after_removal = is_sole_voter_committed && term > last_term;
     was_elected_without_own_vote || was_elected_after_removal
 }

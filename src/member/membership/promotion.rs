@@ -4,6 +4,9 @@
 //!   rules of [`ready_voter`](MembershipView::ready_voter).
 //! - *Servers*, the members of the embedded mode, are added by an `Enlist` request, and are promoted as a group.
 //!
+//! A member is *up*, or active, if the leader has heard from it within an election timeout. It *has the log*, or is in sync, if it lacks at
+//! most a small part of the leader's log.
+//!
 //! Servers join as learners, and are promoted in a single change once all of them have the log. A cluster thus grows from one server to
 //! three without ever having two, where the loss of either server would stop the cluster. Likewise, a replaced server leaves in the same
 //! change that promotes its replacement.
@@ -131,8 +134,8 @@ pub(super) fn is_changing(membership: &Membership) -> bool {
     membership.get_joint_config().len() > 1 || membership.nodes().any(will_vote)
 }
 
-/// The membership that follows a joint one: its last set votes, and voters that are only in another set are removed. Returns `None` if the
-/// membership is not joint.
+/// The membership that follows a joint one: its second set votes, and voters that are only in the first set are removed. Returns `None` if
+/// the membership is not joint.
 fn without_joint(membership: &Membership) -> Option<Membership> {
     let (last, before) = membership.get_joint_config().split_last()?;
     if before.is_empty() {
@@ -182,7 +185,8 @@ impl MembershipView {
             }
 
             // The address of a dead server may have been reused by another node, or by the same machine with a new disk. A server that is
-            // being replaced counts as dead too. The servers that this loop has added are not in `self.members`, so they do not.
+            // being replaced counts as dead too. The servers that this loop has added are not in `self.members`, so they do not count as
+            // dead.
             let is_dead = |id: &u64| replaces.contains(id) || self.members.contains_key(id) && !self.is_active(*id);
             let holds_address = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
             if let Some((&id, _)) = members.iter().find(holds_address) {
@@ -215,10 +219,10 @@ impl MembershipView {
             return Err(ineligible(reason::SERVER_COUNT, what));
         }
 
-        // The servers that stay must be a quorum of the present voters by themselves.
+        // The servers that stay, and are up, must be a quorum of the present voters by themselves.
         let active = self.count_active(&stay);
         let needed = quorum(voters.len());
-        // The exception is a single server that moves to another node, where no server stays.
+        // The exception is a change in which no server stays, as when a single server moves to another node.
         if !stay.is_empty() && active < needed {
             let what = format!("only {active} of the {} remaining servers are up, and {needed} are needed", stay.len());
             return Err(ineligible(reason::QUORUM_AT_RISK, what));
@@ -264,7 +268,8 @@ impl MembershipView {
         Some(Membership::new(vec![voters, goal], self.nodes()).map_or(Step::Wait, Step::Promote))
     }
 
-    /// A learner that was added as a voter and is ready for promotion. The quorum of n voters is n / 2 + 1, rounded down.
+    /// A learner that was added as a voter and is ready for promotion; `None` if there is none. The quorum of n voters is n / 2 + 1,
+    /// rounded down.
     ///
     /// The first case that applies chooses the learner:
     ///
@@ -436,7 +441,7 @@ impl ClusterMembership {
         self.promotion_timeout.get().copied().unwrap_or(Duration::MAX)
     }
 
-    /// Completes a committed joint membership, if there is one, by moving to its last set.
+    /// Completes a committed joint membership, if there is one, by moving to its second set.
     async fn leave_joint(&self) -> Result<()> {
         let (at, next) = {
             let metrics = self.ctx.raft.metrics();

@@ -20,8 +20,8 @@ use super::budget::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
 /// a Txn with many alternative branches can reach it.
 const MATCHES_MAX: usize = 1 << 20;
 
-/// Refuses a Txn that may read more than [`ANSWER_BYTES_MAX`] from its own puts. The caller must have checked that no path through the Txn
-/// puts a key twice.
+/// Refuses a Txn with `ResponseTooLarge` if it may read more than [`ANSWER_BYTES_MAX`] from its own puts, and with `TooManyOps` if it
+/// exceeds [`MATCHES_MAX`]. The caller must have checked that no path through the Txn puts a key twice.
 pub(super) fn check(txn: &TxnRequest) -> Result<(), ApplyError> {
     // Try a cheap upper bound first: every range returns every put.
     let (put_bytes, ranges) = totals(txn);
@@ -54,7 +54,7 @@ fn pair_bytes(key: &[u8], value_bytes: usize) -> usize {
 struct OwnPuts<'a> {
     /// The size of each key's value. If alternative branches put the same key, the larger size.
     values: BTreeMap<&'a [u8], usize>,
-    /// The same puts in operation order, for undoing a branch.
+    /// The key and value size of each put, in operation order, for undoing a branch.
     order: Vec<(&'a [u8], usize)>,
     /// The size of the largest pair.
     largest: usize,

@@ -13,12 +13,12 @@ use crate::util::sync::{lock, read};
 
 impl History {
     /// Panics, showing the offending values, if an invariant does not hold. Reads every block. No other
-    /// thread may append, mark or commit meanwhile.
+    /// thread may append, mark records dead or commit meanwhile.
     ///
     /// - Revisions ascend within each block, from each block to the next, and from the last block into the tail.
     /// - Each slot of the map matches its block. The counts, live bytes and digest in the manifest are the sums over the slots.
     /// - `live_records` and `live_bytes` are the sums over blocks and tail.
-    /// - The blocks that await `collect` are exactly the sparse blocks; every block has a live record.
+    /// - The blocks that wait for `collect` to free their dead records are exactly the sparse blocks; every block has a live record.
     /// - The unsynced batches have consecutive numbers, from the batch after the last synced batch to the newest batch.
     pub fn check_invariants(&self) {
         let writer = lock(&self.writer);
@@ -72,7 +72,7 @@ impl History {
         let sparse: BTreeSet<Revision> = slots.iter().filter(|(_, meta)| meta.is_sparse()).map(|(first, _)| *first).collect();
         assert_eq!(sparse, writer.sparse, "blocks that await collection");
 
-        // The tail follows the blocks, and the live counters cover both.
+        // The tail follows the blocks, and the live counters cover both. `tail.check()` returns the number and bytes of its live records.
         let tail = lock(&self.tail);
         let (live, live_bytes, _) = tail.check();
         let first_of_tail = tail.range(Revision::default(), next_revision(tail.last()), 1).first().map(|(rev, _)| *rev);

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! quorate-state v2 gen-0000005 values-0000001 crc32c=...
-//! quorate-state v1 gen-0000005 crc32c=...                      sled holds all values
+//! quorate-state v1 gen-0000005 crc32c=...
 //! ```
 //!
-//! `CURRENT` is upgraded from version 1 to version 2 before the first value file is created. A release that does not know value files then
-//! refuses the state.
+//! In version 1, sled holds all values. `CURRENT` is upgraded to version 2 before the first value file is created. A release that does not
+//! know value files then refuses the state.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use crate::util::checksum::crc32c;
 
 pub(super) const CURRENT: &str = "CURRENT";
 
-/// The prefixes of the directories of a generation and of value files. A number follows.
+/// A directory's name is a prefix and a number. These are the prefixes for a generation, and for a directory of value files.
 pub(super) const GENERATION: &str = "gen-";
 pub(super) const VALUES: &str = "values-";
 
@@ -33,7 +33,7 @@ pub(super) fn directory_name(prefix: &str, number: u64) -> String {
     format!("{prefix}{number:07}")
 }
 
-/// Every directory with this prefix, by number. Anything else in `dir` is left alone.
+/// The directories with this prefix and their numbers, in ascending order. Names that [`directory_name`] would not produce are skipped.
 pub(super) fn directories(dir: &Path, prefix: &str) -> Result<Vec<(u64, PathBuf)>> {
     let found = list_with_prefix(dir, prefix)?.into_iter();
     let mut found: Vec<(u64, PathBuf)> = found.filter_map(|(number, path)| Some((number.parse().ok()?, path))).collect();

@@ -23,7 +23,7 @@ fn shrink<T>(queue: &mut VecDeque<T>) {
 /// Entry index -> segment and location, for every durable entry.
 #[derive(Debug, Default)]
 pub(super) struct LocationIndex {
-    /// The index of `locations[0]`, or of the next entry.
+    /// The index of the entry in `locations[0]`. If `locations` is empty, the index of the next entry.
     first: u64,
     locations: VecDeque<RecordLocation>,
     /// One *run* per segment: the index of its first entry, and the segment's sequence number. A run ends where the next one begins. The
@@ -97,8 +97,8 @@ impl LocationIndex {
     }
 }
 
-/// Entry index -> log id. Only the first id of each run of entries from the same leader is stored. Terms change rarely, so this takes
-/// almost no memory.
+/// Entry index -> log id. Here a *run* is a sequence of entries from the same leader and term, and only its first id is stored. Terms
+/// change rarely, so this takes almost no memory.
 #[derive(Debug, Default)]
 pub(super) struct TermIndex {
     runs: VecDeque<LogId>,

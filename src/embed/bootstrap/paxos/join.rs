@@ -1,8 +1,8 @@
 //! Joining: how an *unbound* node (one without a cluster) chooses among existing clusters.
 //!
-//! The node learns of a cluster in two ways: the node at an entry of the JOIN list responds with it, or any node *announces* its cluster by
-//! polling this one. The example shows the responses of the listed nodes a, b and c, with cluster ids in hexadecimal. Its second and third
-//! lines are alternatives:
+//! An *entry* is an address in the JOIN list, and a *listed* node is the node at an entry. The unbound node learns of a cluster in two
+//! ways: a listed node responds with its cluster, or any node *announces* its cluster by polling the unbound node. The example shows the
+//! responses of the listed nodes a, b and c, with cluster ids in hexadecimal. Its second and third lines are alternatives:
 //!
 //! ```text
 //! a: "I belong to 7f.."                             recorded, but not joined yet: the others get JOIN_TICKS to respond
@@ -37,10 +37,12 @@ const ANNOUNCED_MAX: usize = 4;
 /// The clusters that nodes at the entries of the list belong to, and the clusters that have announced themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct KnownClusters {
-    /// The view of its cluster with which each entry last responded. Here and below, an entry is identified by its index in the list.
+    /// The cluster, and that cluster's servers, with which each entry last responded. Here and below, an entry is identified by its index
+    /// in the list.
     by_entry: BTreeMap<usize, ClusterView>,
     /// The conflicting clusters that were stored before this start, keyed by entry. An entry is removed once it answers again.
     stored: BTreeMap<usize, u128>,
+    /// The newest view of each announced cluster, by cluster id.
     announced: BTreeMap<u128, ClusterView>,
     /// The tick at which the wait for the other entries began: the first report of a cluster by a listed node or, until then, the first
     /// announcement.
@@ -71,6 +73,7 @@ impl KnownClusters {
         reindex(&mut self.answered, moved);
     }
 
+    /// Drops the responses and announcements that name this cluster. A stored conflict remains.
     pub fn forget(&mut self, cluster: u128) {
         self.by_entry.retain(|_, known| known.decision.cluster != cluster);
         self.announced.remove(&cluster);
@@ -134,8 +137,8 @@ impl PaxosNode {
         Some(Effect::Save(self.state.clone()))
     }
 
-    /// Whether an entry of the list points to this node. The node finds that entry, `own`, by receiving its own response from there. Until
-    /// then the result is `None` during the first [`FRESH_TICKS`], and `Some(false)` afterwards.
+    /// Whether an entry of the list points to this node. The node finds that entry, `own`, by receiving its own response from there.
+    /// Without such a response, the result is `None` (not known yet) for the first [`FRESH_TICKS`] ticks, and `Some(false)` afterwards.
     pub fn is_listed(&self) -> Option<bool> {
         if self.own.is_some() { Some(true) } else { (self.now > FRESH_TICKS).then_some(false) }
     }
@@ -153,6 +156,7 @@ impl PaxosNode {
             return self.bind(known);
         }
 
+        // The first report by a listed node starts the wait for the other entries, even if an announcement has started it before.
         if self.clusters.by_entry.is_empty() {
             self.clusters.since = self.now;
         }
@@ -174,6 +178,7 @@ impl PaxosNode {
             return self.bind(known);
         }
 
+        // An announcement starts the wait only if no cluster is known yet.
         if self.clusters.is_empty() {
             self.clusters.since = self.now;
         }

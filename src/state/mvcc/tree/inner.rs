@@ -8,7 +8,7 @@
 //! are equal. For example, with `/registry/pods/...` and `/registry/services/...` in one node, many separators have the head `pods/def`.
 //! For each group of separators with the same head, the node therefore also stores the length of the group's common prefix (`depth`) and
 //! each separator's next eight bytes (`deeper`). A search then reads one separator to compare the group's prefix, and almost never needs a
-//! second separator:
+//! second separator. In this example, the prefix of all separators is `/registry/`:
 //!
 //! ```text
 //! separators  /registry/pods/default/a7   /registry/pods/default/c   /registry/services/b
@@ -25,7 +25,7 @@ use super::keys::common;
 /// Maximum number of children. A node with more children is split in two.
 pub(super) const CHILDREN_MAX: usize = 128;
 
-/// The capacity for children. Splitting a child adds up to two children before the node itself is split.
+/// The capacity for children. A leaf may split into three, so a full node can gain two children before the node itself is split.
 const SLOTS: usize = CHILDREN_MAX + 2;
 
 /// The number of prefix bytes that a node stores inline.
@@ -48,6 +48,7 @@ pub(super) struct Inner {
     depth: [usize; SLOTS],
     /// The index of each child in the tree's pool of leaves or of inner nodes.
     children: [u32; SLOTS],
+    /// The number of live entries below each child.
     live: [usize; SLOTS],
     separators: Vec<Box<[u8]>>,
     /// The length of the prefix that all separators share; 0 if there are none.
