@@ -9,7 +9,7 @@
 //! | request | needs |
 //! |---|---|
 //! | reads, puts, deletions, Txns, watches | key permissions; checked by [member](crate::member) and [applier](crate::raft::apply) |
-//! | leases | any user; with `keys`, and to renew or revoke a lease, permission for the lease's keys |
+//! | leases | any user; to list a lease's keys, or to renew or revoke it, also permission for its keys |
 //! | Authenticate, health checks | nothing |
 //! | AuthStatus | nothing, but an invalid token is rejected |
 //! | Status, MemberList, listing alarms | any user |
@@ -58,8 +58,8 @@ pub(super) fn admit(
     // first, return a future instead.
     let can_wait = false;
     match credentials.identify(member, can_wait) {
-        // While authentication is disabled here, `identify` always yields the anonymous caller. But this point is then reached only with a
-        // token from an unapplied login, so this member may lag. That case falls through to the last arm, which catches up.
+        // If authentication seems disabled, `Ok` is always the anonymous caller, and cannot be trusted: the check above has found a token
+        // from an unapplied login. That case goes to the last arm, which catches up with the log.
         Ok(caller) if is_enabled => Ok(Admission::Admitted(caller)),
         Err(Unidentified::InvalidToken) => Ok(Admission::Admitted(Caller::invalid())),
         _ => {
@@ -72,7 +72,7 @@ pub(super) fn admit(
 /// Identifies the caller from its credentials, waiting as long as necessary.
 ///
 /// # Errors
-/// If this member cannot determine the caller.
+/// If this member cannot determine the caller. An invalid token is not an error: it yields `Caller::invalid()`.
 pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> Result<Caller> {
     let identified = match credentials.unapplied_login(member) {
         // Authentication may have been enabled by an entry that this member has not applied, so catch up before deciding.
@@ -99,7 +99,7 @@ impl Credentials {
     /// The log index of the login that issued the token, if this member may not have applied that entry yet. A lagging member may not even
     /// know yet that authentication is enabled.
     fn unapplied_login(&self, member: &Member) -> Option<u64> {
-        // A sole voter does not lag. A learner may, but it cannot request the read index that it would need to catch up.
+        // A sole voter does not lag. A learner may lag, but it cannot request the read index that it would need to catch up.
         let skips_catch_up = member.leadership.is_sole_voter() || member.leadership.is_learner();
         if skips_catch_up {
             return None;
@@ -107,8 +107,8 @@ impl Credentials {
         member.users.unapplied_login(self.token.as_ref()?.as_bytes())
     }
 
-    /// Without `can_wait`, a token whose signature has not been verified before yields `NotVerified`, because verifying would block the
-    /// thread for milliseconds.
+    /// Identifies the caller from this member's current state, without catching up. Without `can_wait`, a token whose signature has not
+    /// been verified before yields `NotVerified`, because verifying would block the thread for milliseconds.
     fn identify(&self, member: &Member, can_wait: bool) -> Result<Caller, Unidentified> {
         member.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.common_name(), can_wait)
     }

@@ -75,7 +75,7 @@ impl Keys {
     }
 
     fn parse(bytes: &[u8]) -> Result<Keys, String> {
-        // Keys are ASCII and have a checksum. Dropping all other bytes handles byte order marks and UTF-16 alike.
+        // Keys are ASCII and have a checksum. Dropping zeros and non-ASCII bytes handles byte order marks and UTF-16 alike.
         let text: String = bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
         let text = text.replace("\r\n", "\n");
 
@@ -105,7 +105,7 @@ impl Keys {
         self.keys.first().ok_or_else(|| io::Error::other("there is no key"))?.encrypt(output)
     }
 
-    /// Encrypts a whole object, if there is a key.
+    /// Encrypts a whole object. Without a key, returns it unchanged.
     pub fn encrypt(&self, plain: Vec<u8>) -> io::Result<Vec<u8>> {
         if !self.encrypts() {
             return Ok(plain);
@@ -115,7 +115,8 @@ impl Keys {
         encryptor.finish()
     }
 
-    /// Returns the plain text of an object, which need not be encrypted. Pass the reader's errors through [`as_damage`].
+    /// Returns a reader of an object's plain text. The object counts as encrypted if it starts with [`MAGIC`], or if `path` ends with
+    /// [`ENCRYPTED`]; any other object is read as it is. Pass the reader's errors through [`as_damage`].
     ///
     /// # Errors
     /// `Format` if no key fits; `Corrupt` if the header is damaged; `Io`.
@@ -152,7 +153,7 @@ pub(super) fn as_damage(error: Error) -> Error {
     }
 }
 
-/// Creates a file with a new key for [`BackupConfig::key_file`], which only its owner can read.
+/// Creates a file with a new key for [`BackupConfig::key_file`]. Only the file's owner can read it.
 ///
 /// # Errors
 /// `Config` if the file exists, or without the cargo feature `encryption`; `Io`.

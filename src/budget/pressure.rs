@@ -19,10 +19,10 @@ pub(crate) const SHORT_OF_MEMORY: &str = "this member is short of memory; retry,
 /// The message for a unary call that was not executed. etcd's Go client retries a write, a Txn or a Lock only if it gets exactly this text.
 pub(crate) const NOT_RECEIVED: &str = "there is no connection available";
 
-/// How long the status reports a refusal or a lasting wait.
+/// How long the status shows a shortage after work was last refused or kept waiting.
 const REPORT_PERIOD: Duration = Duration::from_secs(10);
 
-/// The kind of work that was refused. `docs/limits.md` names the limit behind each.
+/// The *reason* of a refusal: the kind of work that was refused. `docs/limits.md` names the limit behind each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     Connections,
@@ -39,7 +39,7 @@ pub(crate) enum Refusal {
 const LABELS: [&str; Refusal::Maintenance as usize + 1] =
     ["connections", "streams", "watches", "locks", "requests", "reads", "writes", "logins", "maintenance"];
 
-/// The refusals and the lasting waits of one pool.
+/// The refusals of one memory pool, counted by reason, and the time of its last shortage.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure {
     refusals: [(AtomicU64, LogLimiter); LABELS.len()],
@@ -67,7 +67,7 @@ impl Pressure {
         }
     }
 
-    /// Records that work is still waiting for memory. Only the beginning of a shortage is logged.
+    /// Records that work has been waiting for memory for some time. Only the beginning of a shortage is logged.
     pub fn record_wait(&self) {
         if !self.is_recent() {
             tracing::warn!("large requests are waiting for memory");

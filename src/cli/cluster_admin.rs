@@ -23,8 +23,8 @@ pub struct ClusterCommand {
     pub previous_cluster: String,
     /// The operation.
     pub operation: ClusterOperation,
-    /// For a recovery in which no copy of the data has all writes, as after two clusters have diverged: the name of the copy, or *side*, to
-    /// keep.
+    /// The name of the *side* to keep, that is, of one version of the data. A recovery needs it if no side has all writes, as after two
+    /// clusters have diverged.
     pub keep: Option<String>,
 }
 
@@ -103,8 +103,8 @@ pub(super) fn parse(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Pat
     let previous = env.iter().find(|(name, _)| name.to_str() == Some("QUORATE_PREVIOUS_CLUSTER"));
     let previous_cluster = previous.map(|(_, list)| list.to_string_lossy().into_owned()).unwrap_or_default();
 
-    // The settings are not validated as a whole, because the command may run without a member's name and files. The last two arguments
-    // discard the notes on the settings, and make the first refused value an error.
+    // The settings are not validated as a whole, because the command may run without a member's name and files. `&mut Vec::new()` discards
+    // the notes on the settings, and `&mut Err` makes the first refused value an error.
     let mut settings = ServerSettings::default();
     read_settings(ServerArgs::parse(matches)?, env, read_file, &mut settings, &mut Vec::new(), &mut Err)?;
     Ok(ClusterCommand { config: settings.config, previous_cluster, operation, keep: Some(switches.keep).filter(|name| !name.is_empty()) })

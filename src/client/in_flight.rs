@@ -44,7 +44,7 @@ impl<T> Default for InFlight<T> {
 /// After a call has failed, delays the next one. A caller's loop that only logs errors would otherwise spin.
 pub(super) struct ErrorPause {
     backoff: Backoff,
-    /// The length of the pause that precedes the next call.
+    /// The length of the pause that precedes the next call; `None` if no pause is due.
     due: Option<Duration>,
     sleep: InFlight<()>,
 }
@@ -56,8 +56,8 @@ impl Default for ErrorPause {
 }
 
 impl ErrorPause {
-    /// The pauses grow until errors stop for a while. A single success does not reset them, because a listing that succeeds may alternate
-    /// with a watch that fails.
+    /// Schedules a pause before the next call. The pauses grow until errors stop for a while. A single success does not reset them, because
+    /// a listing that succeeds may alternate with a watch that fails.
     pub fn record_error(&mut self) {
         self.due = Some(self.backoff.next_delay_at(Instant::now()));
     }
@@ -76,8 +76,8 @@ async fn sleep(timers: Timers, pause: Duration) {
         return;
     }
 
-    // A client that has stopped has no timers, and the caller's executor may have none either. So a thread measures the pause. It ends
-    // early if this future is dropped.
+    // A client that has stopped has no timers, and the caller's executor may have none either. So a thread measures the pause. Dropping
+    // this future drops `_cancel`, which ends the thread early. If no thread can be started, the pause is only a yield.
     let (_cancel, cancelled) = mpsc::channel::<()>();
     let (wake, woken) = oneshot::channel();
     let timer = std::thread::Builder::new().name("quorate-pause".into()).spawn(move || wake.send(cancelled.recv_timeout(pause)));

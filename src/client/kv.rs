@@ -21,11 +21,13 @@ impl Client {
     /// Puts a key. For borrowed data, use [`key`](Self::key).
     ///
     /// # Errors
-    /// etcd's errors as [`Error::Apply`](crate::Error::Apply). After an error of the kind
-    /// [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) the key may have been written, or may be written later. It may also have been
-    /// written after `NoSpace` from etcd, which applies the write that exceeds its quota. The kinds `Corrupt` and `Other` leave the outcome
-    /// open too. After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was
-    /// not executed.
+    /// etcd's errors as [`Error::Apply`](crate::Error::Apply). These errors leave the outcome open:
+    /// - The kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown): the key may have been written, or may be written later.
+    /// - `NoSpace` from etcd, which applies the write that exceeds its quota.
+    /// - The kinds `Corrupt` and `Other`.
+    ///
+    /// After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was not
+    /// executed.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<PutResponse> {
         self.put_with(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await
     }
@@ -86,7 +88,7 @@ impl Client {
             return self.backend.range(request, bytes_max).await;
         };
 
-        // The servers get a head start, unless they are known to be unavailable. If the mirror cannot answer, the result is `None`, and
+        // The servers get a head start, unless they are known to be unavailable. If the mirror cannot answer, `mirrored` yields `None`, and
         // only the servers' response counts.
         let mirrored = async {
             if !gate.refuses_reads() {
@@ -147,7 +149,7 @@ impl Client {
         namespace.strip_txn(response)
     }
 
-    /// Removes the history before a revision, that is, every version of a key that had been superseded by that revision.
+    /// Removes the history before a revision, that is, every version of a key that was no longer current at that revision.
     ///
     /// # Errors
     /// As [`put`](Self::put); `Compacted` for a revision that was compacted before, `FutureRevision` for one that does not exist yet.

@@ -1,4 +1,7 @@
-//! Connects to the cluster that a [`ClusterSource`] describes.
+//! Connects to the cluster that a [`ClusterSource`] describes. There are three cases:
+//! - The operator has named endpoints, which are used directly.
+//! - Embedded nodes run the members. The nodes supply the credentials, and also the URLs unless the operator has named some.
+//! - Embedded nodes use an external etcd. Only a node's status is available, at its health port.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use crate::embed::admin::Admin;
 use crate::embed::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 
-/// How long members and nodes have to report their status. This is longer than they themselves wait for a dead server, and still lets the
+/// How long members and nodes have to report their status. This is longer than their own timeout for a dead server, and still lets the
 /// command finish within three seconds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(2750);
 
@@ -60,8 +63,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Applies a command's flags, which take precedence over etcdctl's variables. They have no effect on a cluster of embedded nodes, which
-    /// supplies its own credentials.
+    /// Applies a command's flags, which take precedence over etcdctl's variables. The flags have no effect on a cluster of embedded nodes,
+    /// which supplies its own credentials.
     pub fn with_access(mut self, access: &AccessFlags) -> Cluster {
         (self.options.username, self.options.password) = login(access);
         self.options.skip_verify = access.skips_verification;
@@ -79,8 +82,8 @@ impl Cluster {
     /// A client of the cluster. If embedded nodes have their own CA, the client gets a certificate from it that allows only reads.
     ///
     /// # Errors
-    /// `Unavailable` if no server of the nodes answers; `Config` for a file that cannot be used, with an external etcd, or if the
-    /// endpoints are split evenly between clusters.
+    /// - `Unavailable` if no server of the nodes answers.
+    /// - `Config` if a file cannot be used, if the nodes use an external etcd, or if the endpoints are split evenly between clusters.
     pub async fn client(&self) -> Result<Client> {
         let (urls, client) = self.endpoints_and_client().await?;
         // Several endpoints from the operator may lead to different clusters. Keep only those of the cluster with the most answers.
@@ -160,7 +163,8 @@ impl Cluster {
     }
 }
 
-/// The user and password, from the flags or else from etcdctl's variables. Without `--password`, the user may be `name:password`.
+/// The user and password, from the flags or else from etcdctl's variables. Without `--password`, the user may be `name:password`, which
+/// then overrides `ETCDCTL_PASSWORD`.
 fn login(flags: &AccessFlags) -> (String, Secret) {
     let setting = |flag: &str, name| if flag.is_empty() { std::env::var(name).unwrap_or_default() } else { flag.to_owned() };
     let user = setting(&flags.user, "ETCDCTL_USER");

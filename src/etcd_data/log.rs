@@ -44,13 +44,13 @@ use crate::util::checksum::crc32c_append;
 /// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of this size.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
 
-/// A *torn* record is one that a crash left partly written. etcd fills its files with zeros in advance, and disks write whole sectors, so a
-/// torn record has at least one sector of zeros.
+/// The size of a disk sector, used to recognize a *torn* record: one that a crash left partly written. etcd fills its files with zeros in
+/// advance, and disks write whole sectors, so a torn record has at least one sector of zeros.
 const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 4096] = [0; 4096];
 
-/// The location of an entry's record, with the entry's kind and term.
+/// The location of an entry's record (an index into `EtcdLog::files`, an offset and a length), with the entry's kind and term.
 #[derive(Clone, Copy)]
 struct Location {
     file: usize,
@@ -74,7 +74,7 @@ pub(crate) struct EtcdLog {
     entries: Vec<Location>,
     /// The membership changes and v2 requests up to the database's last entry, with their indexes.
     earlier: Vec<(u64, Location)>,
-    /// The indexes of the newest run of entries without a gap. This run determines which [snapshots](Self::snapshots) are usable.
+    /// The indexes of the newest gapless run of entries. This run determines which [snapshots](Self::snapshots) are usable.
     contiguous: Range<u64>,
     /// The WAL's records of `.snap` files, oldest first. Each such file holds the v2 store as of one entry.
     snapshots: Vec<Snapshot>,
@@ -101,8 +101,8 @@ pub(crate) fn has_segments(dir: &Path) -> bool {
 impl EtcdLog {
     /// Finds the entries after index `after`, the database's last entry. `alarms` are the alarms active at that index.
     ///
-    /// `term` is the term of that entry. `Some` allows the database to be ahead of the WAL, which can happen because a follower applies
-    /// entries while it is still saving them. With `None`, a WAL that ends before `after` is corrupt.
+    /// A follower applies entries while it is still saving them, so its database can be ahead of its WAL. To allow that, pass the term of
+    /// the database's last entry as `term`. With `None`, a WAL that ends before `after` counts as corrupt.
     ///
     /// # Errors
     /// `Locked` while etcd writes the log, `Io` if it cannot be read, and `Corrupt` if it is damaged.
@@ -182,7 +182,7 @@ impl EtcdLog {
         &self.alarms
     }
 
-    /// The number of entries that the WAL does not record as committed.
+    /// The number of entries after the database's last entry that the WAL does not record as committed.
     pub fn uncommitted(&self) -> u64 {
         // The index of the last entry, minus the last committed index. The database's entries are all committed.
         (self.applied.0 + self.entries.len() as u64).saturating_sub(self.committed.max(self.applied.0))
@@ -193,8 +193,8 @@ impl EtcdLog {
         self.is_behind
     }
 
-    /// The usable snapshots, newest first: those after which the WAL has every entry up to the database's last one. A snapshot of that very
-    /// entry needs no entries.
+    /// The usable snapshots, newest first: those after which the WAL has every entry up to the database's last one. A snapshot at the
+    /// database's last entry is always usable.
     pub(super) fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
         self.snapshots.iter().rev().filter(|snapshot| snapshot.index == self.applied.0 || snapshot.index + 1 >= self.contiguous.start)
     }
@@ -230,7 +230,7 @@ impl EtcdLog {
         Error::Corrupt { path, offset: Some(at), what: what.to_owned() }
     }
 
-    /// Reads all records of a file.
+    /// Reads all records of the file at index `number`. `crc` is the running checksum, which continues from file to file.
     fn scan(&mut self, number: usize, crc: &mut u32) -> Result<()> {
         let Some((path, file)) = self.files.get(number) else { return Ok(()) };
         let path = path.clone();
@@ -409,7 +409,8 @@ fn has_data(reader: &mut impl BufRead) -> std::io::Result<bool> {
     Ok(false)
 }
 
-/// Whether these bytes, at file offset `at`, are all zero within any one sector, which indicates a torn write.
+/// Splits `bytes`, which begin at file offset `at`, at sector boundaries, and returns whether some piece is all zeros. That indicates a
+/// torn write.
 fn has_empty_sector(bytes: &[u8], at: u64) -> bool {
     let first = (SECTOR_BYTES - at % SECTOR_BYTES) as usize;
     let (begin, rest) = bytes.split_at(first.min(bytes.len()));

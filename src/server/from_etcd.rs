@@ -1,13 +1,13 @@
 //! Takes over from etcd: converts its data directory at the first start, and detects peers that still run etcd.
 //!
 //! quorate and etcd cannot replicate to each other, so all members of a cluster must migrate together. A member leaves etcd's directory
-//! untouched, and serves no clients, until a majority of the voters runs quorate and no member responds as etcd. Until then, etcd can still
-//! be restarted on the directory. A peer counts only if the two members confirm each other's ids. Meanwhile, the member's
-//! [listeners](super::waiting) say why it waits.
+//! untouched, and serves no clients, until a majority of the voters runs quorate and no member responds as etcd. A peer counts towards that
+//! majority only if it answers with the expected ids, and lists this member. During the wait, etcd can still be restarted on the directory,
+//! and the member's [listeners](super::waiting) say why it waits.
 //!
 //! `--force-new-cluster` skips the wait, so that a copy of a directory can be tried while its cluster runs on.
 //!
-//! Safety does not depend on this wait: a directory takes part either in etcd's elections or in quorate's, never in both.
+//! Raft's safety does not depend on this wait: a directory takes part either in etcd's elections or in quorate's, never in both.
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ enum Peer {
 /// cancelled.
 ///
 /// # Errors
-/// `Locked` while etcd uses the directory; `Stopped` if startup was cancelled; the errors of the conversion.
+/// `Locked` while etcd uses the directory; `Stopped` if startup was cancelled; `Removed` if the cluster has removed this member, and
+/// `initial-cluster-state` is `auto`; the errors of the conversion.
 pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn() -> bool + Sync)) -> Result<()> {
     let path = config.effective_data_dir();
     let etcd = EtcdDirectory::open(&path, config.wal_dir.as_deref(), config.max_learners)?;
@@ -178,7 +179,7 @@ async fn wait_for_peers(
     }
 }
 
-/// Whether this member was removed: a peer's member list, read linearizably (`newest`), has neither this directory's id nor its URLs.
+/// Whether this member was removed: a peer's member list, read linearizably (`newest`), has neither this member's id nor its peer URLs.
 async fn is_removed(etcd: &EtcdDirectory, connector: &ChannelConnector) -> bool {
     let (own, others): (Vec<_>, Vec<_>) = etcd.members.members.iter().partition(|(id, _)| **id == etcd.member_id);
     let is_own = |listed: &ListedMember| listed.id == etcd.member_id || own.iter().any(|(_, own)| own.peer_urls == listed.peer_urls);

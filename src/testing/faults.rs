@@ -23,7 +23,7 @@ const KEYED: [&str; 10] = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", 
 /// The methods that take a stream of requests. Their faults apply when the stream opens.
 const STREAMS: [&str; 2] = ["Watch", "LeaseKeepAlive"];
 
-/// The methods whose streams stay open.
+/// The methods whose response streams stay open, and which [`Fault::end_streams`] can therefore end.
 const LONG_LIVED: [&str; 3] = ["Watch", "LeaseKeepAlive", "Observe"];
 
 /// A fault for [`Controls::inject`](super::Controls::inject). By default it applies to the next request of the KV service.
@@ -71,7 +71,7 @@ impl Fault {
         Fault::new(Interference { error: Some(error.into()), is_after: true, ..Interference::default() })
     }
 
-    /// Ends the `Watch`, `LeaseKeepAlive` and `Observe` streams that are open now with this error. Use [`method`](Self::method) to select
+    /// The `Watch`, `LeaseKeepAlive` and `Observe` streams that are open now end with this error. Use [`method`](Self::method) to select
     /// only one of these kinds. Later streams are not affected.
     pub fn end_streams(error: impl Into<Error>) -> Fault {
         Fault { ends_streams: true, ..Fault::fail(error) }
@@ -133,7 +133,8 @@ impl Fault {
         if self.ends_streams { self.interference.error.as_ref() } else { None }
     }
 
-    /// Whether the fault applies to a call at this member. `request` is the encoded message, or `None` for a stream.
+    /// Whether the fault applies to a call at this member. `request` is the encoded message, or `None` for a stream, which then matches no
+    /// prefix.
     pub(super) fn matches(&self, member: usize, path: &str, request: Option<&[u8]>) -> bool {
         let method = path.rsplit('/').next().unwrap_or_default();
         let has_method = match &self.method {

@@ -3,9 +3,9 @@
 //!
 //! Much of this file deals with the ways in which a connection can end.
 //!
-//! A client may close its sending side after a request, as netcat does. That looks exactly like a disconnect, so the request is still
-//! answered. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does not read while it answers, so the
-//! connection's task watches for the end of the input itself.
+//! A client may close its sending side after a request, as netcat does. Such a half-close cannot be told from a disconnect by reading, so
+//! the end of the input does not drop the request. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does
+//! not read while it answers, so the connection's task watches for the end of the input itself.
 //!
 //! Only a write can tell a half-closed connection from a disconnect, because a closed socket answers it with a reset. So while a
 //! half-closed client waits for its response, the server *probes* it with interim responses (`100 Continue`), which HTTP/1.1 clients skip.
@@ -73,7 +73,8 @@ struct Shared {
 
 /// Serves an HTTP/1 connection until it closes.
 pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
-    // The app can be replaced while the connection is open. If the new app serves no HTTP, requests go to the handler `first`.
+    // The app can be replaced while the connection is open. If the new app serves no HTTP, requests go to `first`, the handler with which
+    // the connection began.
     let Some(first) = app.current().http.clone() else { return };
     let is_tls = io.is_tls();
     let io = SharedIo(Arc::new(Mutex::new(io)));
@@ -104,7 +105,8 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             Ok::<_, Infallible>(response)
         }
     });
-    // `is_probe` is unrelated to the probes above: it marks a connection that a full port has admitted for one health check.
+    // `is_probe` is unrelated to the probes above: it marks a connection that was admitted for one health check, although the port is
+    // *full*, that is, at its limit of connections.
     let mut connection = pin!(
         hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
@@ -175,8 +177,8 @@ async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -
         let delay = waited.max(PROBE_DELAY);
         tokio::time::sleep(delay).await;
         waited = waited.saturating_add(delay);
-        // A probe must not land inside the previous response. hyper has written all of that response, unless the socket is full
-        // (`is_blocked`).
+        // A probe must not land inside the previous response, so skip it while the socket is full (`is_blocked`). At any other time, hyper
+        // has written all of that response.
         if shared.may_probe.load(Ordering::Relaxed)
             && !usage.is_blocked()
             && let Err(err) = poll_fn(|cx| Poll::Ready(probe(io, cx))).await

@@ -1,5 +1,5 @@
-//! The uses of the clients' memory pool, called *parts*. Each class of part follows its own rule, and so has its own type: work can wait
-//! only for a [`Queued`] part, and only a [`Standing`] part can refuse work.
+//! The uses of the clients' memory pool, called *parts*. Parts that handle a shortage in the same way share a type: work can wait only for
+//! a [`Queued`] part, and only a [`Standing`] part can refuse work.
 
 /// A read above this size is *huge*. No single value or ordinary page of a list is that large.
 pub(super) const HUGE_BYTES: usize = 4 << 20;
@@ -39,14 +39,14 @@ pub(crate) enum Buffer {
     Queued(Queued),
     /// Results that are not encoded yet, because their connection cannot take more responses.
     Unencoded,
-    /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
+    /// Encoded responses that clients have not read. Beyond this buffer's limit, each connection gets its responses one at a time.
     Responses,
-    /// Watch events: those that this member publishes, each counted once for all its watches, and those that a proxy forwards. Beyond the
-    /// limit, watches read from the history instead.
+    /// Watch events: those that this member publishes, each counted once for all its watches, and those that a proxy forwards. Beyond this
+    /// buffer's limit, watches read from the history instead.
     Events,
 }
 
-/// A buffer that work waits for.
+/// A buffer with a queue, in which work waits until the buffer has room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Queued {
     /// Large requests until they are answered.
@@ -78,8 +78,8 @@ impl Queued {
 impl Buffer {
     pub(super) const UNQUEUED: [Buffer; 3] = [Buffer::Unencoded, Buffer::Responses, Buffer::Events];
 
-    /// The buffers whose use counts towards this buffer's limit. Reads and results turn into responses, so unread responses hold back
-    /// further reads and results.
+    /// The buffers whose use counts towards this buffer's limit, including this buffer itself. Reads and results turn into responses, so
+    /// unread responses hold back further reads and results.
     pub(super) fn kind(&self) -> &[Buffer] {
         match self {
             Buffer::Queued(Queued::Results) => &[Buffer::Queued(Queued::Results), Buffer::Unencoded, Buffer::Responses],

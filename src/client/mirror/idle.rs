@@ -7,8 +7,9 @@
 //!
 //! # Caveats
 //! - A read cannot see a key that was created and deleted again. The events of such a key need time to arrive, so a result is used only
-//!   after [`QUIET_PERIOD`]. The watch must also have been open at the same server for that long. If the events come even later, some
-//!   revisions of the mirror have lacked that key. The watches that a proxy serves from the mirror then end, as after a restore.
+//!   after [`QUIET_PERIOD`]. The watch must also have been open at the same server for that long. If the events come even later, the mirror
+//!   has already advanced through revisions that should have had that key. The watches that quorate's proxy serves from the mirror then
+//!   end, as after a restore.
 //! - etcd's proxy may drop events. After [`MISMATCHES_MAX`] checks have found a change that no event reports, the keys are fetched again.
 //! - etcd loads all keys of the prefix for such a read, so the checks are [paced](PAUSE_FACTOR).
 
@@ -24,6 +25,7 @@ use crate::proto::etcdserverpb::RangeRequest;
 /// How long a watch has to be without events before a check, and again after it.
 pub(super) const QUIET_PERIOD: Duration = Duration::from_millis(250);
 
+/// The number of checks that may find a change without an event, before the keys are fetched again.
 pub(super) const MISMATCHES_MAX: u32 = 20;
 
 /// The pause after a round of checks, as a multiple of the time that its reads have taken.
@@ -32,7 +34,7 @@ const PAUSE_FACTOR: u32 = 10;
 /// The longest such pause, because the reads may also have waited for an election.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A prefix that had this many `keys` at the revision `since`.
+/// A prefix to check. At the revision `since`, it had `keys` keys.
 pub(super) struct IdleCheck {
     pub prefix: Bytes,
     pub since: i64,
@@ -42,18 +44,19 @@ pub(super) struct IdleCheck {
 }
 
 pub(super) enum Finding {
-    /// Nothing was written up to this revision.
+    /// The prefix is unchanged from `since` up to this revision.
     UnchangedAt(i64),
     Changed,
 }
 
-/// Returns the findings of the checks whose read has succeeded, and the pause before the next round.
+/// Runs one round of checks, and then waits for [`QUIET_PERIOD`]. Returns the findings of the checks whose read has succeeded, and the
+/// pause before the next round.
 pub(super) async fn run(client: &Client, checks: Vec<IdleCheck>) -> (Vec<(IdleCheck, Finding)>, Duration) {
     let began = Instant::now();
     let mut findings = Vec::new();
     for check in checks {
-        // One read answers both questions: `kvs` has a key that was written since, and `count` ignores that filter. A failed read is
-        // skipped, because the mirror's periodic linearizable read reports the store's errors.
+        // One read answers both questions: `kvs` is empty unless a key was written since, and `count` covers all keys, regardless of
+        // `min_mod_revision`. A failed read is skipped, because the mirror's periodic linearizable read reports the store's errors.
         let written = RangeRequest { min_mod_revision: check.since + 1, limit: 1, keys_only: true, ..RangeRequest::prefix(&check.prefix) };
         let Ok(response) = client.range(written).await else { continue };
         let is_unchanged = response.kvs.is_empty() && response.count == check.keys;

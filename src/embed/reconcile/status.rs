@@ -1,4 +1,4 @@
-//! The figures of automatic replacement, for the health report and the metrics.
+//! Tracks the automatic replacement of dead servers by promoted client nodes, for the health report and the metrics.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -8,9 +8,10 @@ use crate::embed::bootstrap::paxos::NodeId;
 use crate::telemetry::metrics::node::ReplacementFigures;
 use crate::util::sync::lock;
 
-/// Counts the replacements that this node has begun as leader. It outlives a change of role.
+/// Counts the replacements that this node has begun as leader. The counts survive a change of the node's role.
 #[derive(Debug, Default)]
 pub(in crate::embed) struct ReplacementStatus {
+    /// The setting `KV_REPLACE_AFTER`, if it is set.
     after: Option<Duration>,
     counts: Mutex<Counts>,
 }
@@ -19,9 +20,9 @@ pub(in crate::embed) struct ReplacementStatus {
 struct Counts {
     begun: u64,
     failed: u64,
-    /// The server that is to be replaced, and why no client can replace it.
+    /// A server that is due for replacement but that no client can replace, and the reasons why the clients were refused.
     wanted: Option<(String, Vec<String>)>,
-    /// The client that this server has last promoted, or may have promoted, and its member id once the membership shows it.
+    /// The client that this node has last promoted, or may have promoted, and its member id once the membership shows it.
     last: Option<(NodeId, Option<u64>)>,
 }
 
@@ -30,7 +31,7 @@ impl ReplacementStatus {
         ReplacementStatus { after, counts: Mutex::default() }
     }
 
-    /// Null without `KV_REPLACE_AFTER`. See [`Node::health_json`](crate::embed::Node::health_json).
+    /// The figures for the health report; null without `KV_REPLACE_AFTER`. See [`Node::health_json`](crate::embed::Node::health_json).
     pub fn to_json(&self) -> serde_json::Value {
         let Some(after) = self.after else { return serde_json::Value::Null };
         let Counts { begun, failed, wanted, .. } = lock(&self.counts).clone();
@@ -38,12 +39,14 @@ impl ReplacementStatus {
         serde_json::json!({ "afterSeconds": after.as_secs_f64(), "begun": begun, "failed": failed, "wanted": wanted })
     }
 
-    /// Records an attempt to replace a server. It counts once the membership shows it, because its outcome may be unknown.
+    /// Records an attempt to promote `client` in place of a server. The attempt's outcome may be unknown, so it counts as begun only once
+    /// the membership shows the new member.
     pub(super) fn attempted(&self, client: NodeId) {
         lock(&self.counts).last = Some((client, None));
     }
 
-    /// Follows the membership, and returns the figures; `None` without `KV_REPLACE_AFTER`.
+    /// Stores `wanted`, and looks up the progress of the last promotion in `servers`, the current membership. Returns the figures; `None`
+    /// without `KV_REPLACE_AFTER`.
     pub(super) fn update(&self, servers: &[ObservedServer], wanted: Option<(String, Vec<String>)>) -> Option<ReplacementFigures> {
         let mut counts = lock(&self.counts);
         if counts.wanted.is_none()
@@ -54,8 +57,8 @@ impl ReplacementStatus {
         counts.wanted = wanted;
 
         if let Some((client, member)) = counts.last {
-            // A node that takes the place of its own former member has two members. Pick the new one, which is not established: it does not
-            // vote yet, or still lacks the data.
+            // Find the client's member: by its id if that is known, and otherwise by its node. A node that takes the place of its own
+            // former member has two members. Pick the new one, which is not established: it does not vote yet, or still lacks the data.
             let own = servers.iter().filter(|server| server.node == Some(client) && member.is_none_or(|member| member == server.member));
             let found = own.min_by_key(|server| server.is_established());
             match (member, found) {

@@ -1,12 +1,12 @@
 //! Builds the [`LeaderView`]: the facts from which a leader decides whether another member should lead. They come from Raft's metrics and
 //! from the followers' reports.
 //!
-//! A leader *fails to serve* a member if that member's requests fail, or if entries do not arrive there.
+//! A leader *fails to serve* a member if that member's requests fail, or if the leader's entries do not reach that member.
 //!
 //! Each member sends a *report* (the type `Condition`) in its pings. Besides the member's own problems, it has these fields:
 //! - `reaches`: the healthy voters that the member can reach.
 //! - `failing_leader`: the current leader, if it is failing to serve the member; otherwise 0.
-//! - `failed_leaders`: other members that recently failed to serve it while they led.
+//! - `failed_leaders`: other members that recently failed to serve this member while they led.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -85,8 +85,8 @@ impl Fitness {
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
         let membership = now.membership_config.membership();
-        // `ago` is the time since a voter's last response. A voter that has not responded in this term has none, and counts as silent since
-        // this member became the leader.
+        // `ago` is the time since a voter's last response. It is `None` for a voter that has not responded in this term, which counts as
+        // silent since this member became the leader.
         let in_contact = |voter: &u64| self.ctx.leadership.contact(now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let is_quorum_of =
@@ -97,7 +97,7 @@ impl Fitness {
         Quorums { has_quorum: is_quorum_of(&|_| true), can_commit: is_quorum_of(&takes_entries) }
     }
 
-    /// Whether a follower was heard from recently, and has most of the log.
+    /// Whether a follower was heard from recently, and lacks at most [`LAG_MAX`] entries. `now` is the current state of Raft's metrics.
     pub(in crate::member) fn is_ready(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> bool {
         self.ctx.leadership.contact(now, id).recent && self.known_log(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
     }
@@ -113,7 +113,8 @@ impl Fitness {
     pub fn is_equally_fit(&self, id: u64) -> bool {
         // The tenure affects only `has_quorum` and `can_commit`, which are not used here.
         let LeaderView { condition: own, followers, .. } = self.leader_view(Duration::ZERO);
-        // The follower's log disk must be as fast as this leader's. Delays of up to one poll interval are too short to compare.
+        // The follower's log disk must be at least as fast as this leader's. A delay of up to one poll interval is too short to compare,
+        // and always passes.
         let delay_max_ms = own.log_delay_ms.max((self.ctx.options.election_timeout / POLLS).as_millis() as u64);
         followers.iter().any(|Follower { id: other, condition, .. }| {
             let reaches_all = own.reaches.iter().all(|voter| condition.reaches.contains(voter));

@@ -1,5 +1,6 @@
 //! The constraints that a CA puts on the certificates below it: on their names, and on their policies (RFC 5280, sections 4.2.1.10 and
-//! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::encoding::is_well_formed).
+//! 6.1). Each `chain` here begins with the leaf and ends with the trusted certificate, and its extensions must be
+//! [well-formed](super::encoding::is_well_formed).
 //!
 //! The crate `x509-validator` can check name constraints too, but it refuses every chain with a constraint on e-mail addresses or on
 //! directory names. This module follows Go, and therefore etcd. It always enforces e-mail constraints. It ignores directory name
@@ -64,7 +65,7 @@ fn is_comparable(name: &GeneralName<'_>) -> bool {
     }
 }
 
-/// The host of a URI, unless it is an IP address.
+/// The host name of a URI; `None` if the URI is malformed, or its host is an IP address.
 fn host_of(uri: &str) -> Option<String> {
     let uri = uri.parse::<http::Uri>().ok().filter(|uri| uri.scheme().is_some())?;
     uri.host().filter(|host| !host.starts_with('[') && host.parse::<std::net::IpAddr>().is_err()).map(str::to_owned)
@@ -108,11 +109,11 @@ fn is_in_domain(name: &str, domain: &str) -> bool {
     name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.') || domain.is_empty() || domain.starts_with('.'))
 }
 
-/// Checks that the chain has a common policy, if one of its certificates requires an explicit policy. Any policy is acceptable, so the
-/// RFC's policy tree reduces to the set of policies that the next certificate may have.
+/// If a certificate requires an explicit policy, checks that some policy is valid throughout the chain. It does not matter which one, so
+/// the RFC's policy tree reduces to the set of policies that the next certificate may have.
 ///
 /// # Errors
-/// If a policy is required but the chain has no valid policy.
+/// If a policy is required but the chain has no valid policy, or if a policy mapping names `anyPolicy`.
 pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
     // The loop goes from the CA down to the leaf. `expected` holds the policies that the certificates so far allow the next one to have.
     let mut expected: BTreeSet<&[u8]> = [ANY_POLICY].into();
@@ -122,8 +123,8 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
     let mut until_no_mapping = u32::MAX;
     // Skip the trusted certificate, which is exempt from policy processing.
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
-        // RFC 5280 exempts a CA certificate that its own subject has issued, as in a key rollover, from the countdowns. The leaf, at index
-        // 0, is never exempt.
+        // RFC 5280 does not advance the countdowns at a self-issued CA certificate, as used in a key rollover. The leaf, at index 0, is
+        // never exempt.
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
 
         // Narrow `expected` to the policies that this certificate lists. If it lists `anyPolicy`, and that still counts, all expected

@@ -1,4 +1,5 @@
-//! The verifiers that rustls calls: for the [chain](super::chain), the host, the allowed names, revocation and the handshake's signature.
+//! The certificate verifiers that rustls calls. They check, in order: the [chain](super::chain), the host (of a server only), the allowed
+//! names, revocation (of a client only), and the handshake's signature.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -21,8 +22,8 @@ pub(super) struct AllowedNames {
 
 impl AllowedNames {
     /// # Errors
-    /// `NotValidForName`, if either list is set and the certificate matches none of its items. This differs from `NotValidForNameContext`,
-    /// which means that a server's certificate is not for the host that was dialed.
+    /// `NotValidForName`, unless the certificate matches an item of each list that is not empty. This differs from
+    /// `NotValidForNameContext`, which means that a server's certificate is not for the host that was dialed.
     fn check(&self, der: &[u8]) -> Result<(), CertificateError> {
         let by_name = self.names.is_empty() || certificate::common_name(der).is_some_and(|name| self.names.contains(&name));
         let by_host = self.hosts.is_empty() || certificate::hosts(der).is_some_and(|own| self.hosts.iter().any(|host| own.contains(host)));
@@ -42,8 +43,8 @@ fn verify_handshake(message: &[u8], der: &[u8], signed: &DigitallySignedStruct, 
         return Err(refused(&format!("the RSA key has {bits} bits; it must have {RSA_BITS_MIN} to {RSA_HANDSHAKE_BITS_MAX}")).into());
     }
 
-    // TLS 1.2 allows any of the schemes. TLS 1.3 ties each curve to one algorithm, which `kind.algorithm()` returns. For RSA that is
-    // `None`, and TLS 1.3 allows only PSS.
+    // TLS 1.2 allows any of the schemes. TLS 1.3 ties each curve to one algorithm, which `kind.algorithm()` returns. For an RSA key it
+    // returns `None`; TLS 1.3 then allows only PSS.
     let is_allowed =
         |algorithm: &Algorithm| !is_tls13 || kind.algorithm().map_or(matches!(algorithm, Algorithm::Pss(_)), |own| own == *algorithm);
     let algorithm = SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| algorithm);
@@ -106,8 +107,8 @@ impl ClientCertVerifier for ClientVerifier {
 /// Verifies the certificates of servers.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    /// `None` accepts any certificate, which is needed for members that generate their own. The server must still prove that it holds the
-    /// key.
+    /// `None` accepts any certificate, regardless of its host and of `allowed`. This is needed for members that generate their own
+    /// certificates. The server must still prove that it holds the key.
     pub trusted: Option<TrustedCertificates>,
     /// A name that a certificate may have instead of the server's host.
     pub domain: Option<String>,

@@ -39,8 +39,8 @@
 //!
 //! # Caveats
 //!
-//! - A range that ends at or before its start is empty: the map stores and finds it like any other range, but it contains no key. `reach`
-//!   ignores empty ranges, so that even thousands of them, wherever they start, do not slow a search down.
+//! - A range that ends at or before its start is empty: it can be inserted, looked up and removed like any other range, but it contains no
+//!   key. `reach` ignores empty ranges, so that even thousands of them, wherever they start, do not slow a search down.
 //! - The bounds of a new range are copied into one allocation. A search spends most of its time on cache misses, so the two bounds should
 //!   be adjacent in memory. Also, a `Bytes` that is a slice of a large message would keep the whole message in memory.
 //! - Values move within the vector when ranges are added or removed, so their addresses are valid only while the map is borrowed.
@@ -75,6 +75,7 @@ pub(crate) struct Position {
     end: Option<Bytes>,
 }
 
+/// The outcome of a search: `Break` if the visitor has interrupted it.
 type Search = ControlFlow<Position>;
 
 #[derive(Debug)]
@@ -197,7 +198,7 @@ impl<T> Intervals<T> {
     }
 
     /// As [`stab`](Self::stab), for the ranges that follow `after`, and only while `visit` returns true. If `visit` returns false, this
-    /// returns the position from which a later call continues. The map may change in between.
+    /// returns the position to pass as `after` to a later call; the map may change in between. Returns `None` once all hits are visited.
     pub fn stab_while<'a>(&'a self, key: &[u8], after: Option<&Position>, mut visit: impl FnMut(&'a T) -> bool) -> Option<Position> {
         let stopped = self.visit_hits(key, after, &mut |node| match visit(&node.value) {
             true => ControlFlow::Continue(()),
@@ -206,6 +207,7 @@ impl<T> Intervals<T> {
         stopped.break_value()
     }
 
+    /// Descends along the key's path. Each node on it that starts at or before the key is searched together with its left subtree.
     fn visit_hits<'a>(&'a self, key: &[u8], after: Option<&Position>, visit: &mut impl FnMut(&'a IntervalNode<T>) -> Search) -> Search {
         let mut at = self.root;
         while at != NIL {

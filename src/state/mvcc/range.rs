@@ -17,7 +17,11 @@
 //!
 //! A Range over millions of keys must neither hold the store's lock for long nor block an I/O thread. So the walk takes bounded steps, and
 //! [`RangeScan::start`] does only a little work *inline*, on the calling thread, and leaves the rest to a thread that may block. A [`Pin`]
-//! protects the revision from compaction meanwhile, and an [`Allowance`] interrupts a long scan so that other reads can run.
+//! protects the revision from compaction meanwhile, and an [`Allowance`] interrupts a long scan so that other reads can run. The
+//! interruption is an error from [`RangeScan::resume`], which the caller then calls again.
+//!
+//! A Range inside a Txn does not use `start` and `resume`, but `run_in`, `measure_in` or `select`. The last two charge the Txn's
+//! [`Budget`], which refuses a Txn that is too large; an allowance only delays a read.
 //!
 //! The scan keeps a [`Hit`] for each key, and *holds* at most `hold_bytes` of values in memory. Beyond that limit it keeps only the sizes,
 //! and the values are fetched when the response is written. A huge response thus needs memory for its list of revisions, but not for all
@@ -190,7 +194,7 @@ impl Hit {
 pub(crate) struct RangeScan {
     range: KeyRange,
     at: i64,
-    /// Whether the request is for the newest revision.
+    /// Whether the request names no revision, so that [`start`](Self::start) may advance `at` to the newest one.
     is_newest: bool,
     /// The maximum number of keys to return; 0 means no limit.
     limit: usize,
@@ -353,14 +357,14 @@ impl RangeScan {
         }
     }
 
-    /// Charges the Range's cost to the budget, and returns whether the cost is within the budget.
+    /// Charges the Range's cost to the inline budget without running the Range, and returns whether the cost is within the budget.
     pub(super) fn fits(&self, budget: &mut InlineBudget<'_>) -> bool {
         let needs_values = !self.keys_only || matches!(self.sort, Some((SortTarget::Value, _)));
         budget.visit(&self.range, self.at, self.wanted(), |found| needs_values || found.meta.is_none())
     }
 
-    /// Visits at most `max` keys. `newest` is the [only revision](Store::counted_revision) at which the index can count keys without
-    /// visiting them. Returns whether more keys remain.
+    /// Takes one step of the walk, which visits at most `max` keys. `newest` is the [only revision](Store::counted_revision) at which the
+    /// index can count keys without visiting them. Returns whether the walk needs another step.
     fn walk(&mut self, state: &StoreState, newest: i64, max: usize) -> bool {
         let Some((start, end)) = self.range.span() else {
             // The request is for a single key.
@@ -388,8 +392,8 @@ impl RangeScan {
                 self.count = i64::try_from(state.index.count_live(start, end)).unwrap_or(i64::MAX);
                 return false;
             }
-            // `total` is known once the walk has reached the key from which an earlier page counted the rest. It must see every key, so it
-            // is called first.
+            // `total` is known once the walk has reached the key from which an earlier page counted the rest. `self.page` must see every
+            // key, so that call comes first in the condition.
             if let Some(total) = self.page.total(key, self.count)
                 && self.hits.len() >= wanted
             {
@@ -472,8 +476,8 @@ impl RangeScan {
         Ok(())
     }
 
-    /// Fetches the missing pairs, and holds at most `hold_bytes` of them. If `inline` is set, it stops at the inline limits and returns
-    /// false if pairs remain.
+    /// Fetches the missing pairs, and holds at most `hold_bytes` of them. If `inline` is set, stops at the inline limits. Returns whether
+    /// all pairs are fetched.
     fn fetch(&mut self, store: &Store, inline: bool) -> Result<bool> {
         let mut reader = store.history().reader();
         let mut reads = 0;
@@ -540,7 +544,7 @@ impl RangeScan {
         Ok(self.result())
     }
 
-    /// Whether `choose` must read records, each of which may be large. With a single hit, the choice never counts as long.
+    /// Whether `choose` is too long to run inline: there are several hits, and it must read records, each of which may be large.
     fn is_long_choice(&self) -> bool {
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
         let needs_metas = self.sort.is_some() || self.selects();
@@ -556,8 +560,8 @@ impl RangeScan {
     /// Charges the size of the response, and the cost of measuring it, to a Txn's budget.
     pub(super) fn measure_in(mut self, writer: &Writer<'_>, budget: &mut Budget) -> Result<()> {
         self.walk(&writer.state, writer.at(), usize::MAX);
-        // A sort by value reads every record. If a filter or another sort selects the keys, it reads the records whose metadata the index
-        // lacks.
+        // A sort by value reads every record. A filter, or another sort that selects the keys, reads only the records whose metadata the
+        // index lacks.
         let unknown = self.hits.iter().filter(|hit| hit.meta.is_none()).count();
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
         let records_to_choose = if by_value {
@@ -634,7 +638,8 @@ impl RangeScan {
     /// Continues the scan, and releases the lock between the steps of its walk.
     ///
     /// # Errors
-    /// A record cannot be read, or `allowance` is used up. In the second case the call may be repeated.
+    /// - A record cannot be read.
+    /// - `allowance` is used up, so other reads get to run first. The scan keeps its progress, and the caller repeats the call later.
     pub fn resume(&mut self, pin: &Pin, allowance: &Allowance) -> Result<RangeResult> {
         self.allowance = allowance.clone();
         let store = pin.store();

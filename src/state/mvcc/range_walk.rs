@@ -20,7 +20,7 @@ pub(crate) struct RangeWalk {
     range: KeyRange,
     at: i64,
     keys_only: bool,
-    /// The keys that the limit still allows.
+    /// The number of keys that the limit still allows.
     left: usize,
     /// The key at which the next step begins; `None` after the last step.
     from: Option<Vec<u8>>,
@@ -44,11 +44,11 @@ impl RangeWalk {
         }
     }
 
-    /// Skips the next pair, and returns its size.
+    /// Advances past the next key, and returns the encoded size of its key-value pair; `None` at the end of the walk.
     ///
     /// # Errors
-    /// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. In the second case the
-    /// call may be repeated.
+    /// - A record cannot be read.
+    /// - `allowance` is used up, so other reads get to run first. The walk has not advanced, and the caller repeats the call later.
     pub fn next_size(&mut self, pin: &Pin, allowance: &Allowance) -> Result<Option<usize>> {
         // Charge the work of the previous call now. If this call charged its own work and that failed, the walk would already have
         // advanced, and the pair's size would be lost.
@@ -67,6 +67,7 @@ impl RangeWalk {
     /// Returns the hits of the step that begins at the key `from`. If keys remain, sets `self.from` to the start of the next step.
     fn take_step(&mut self, from: &[u8]) -> Vec<Hit> {
         let state = self.store.state();
+        // A range without a span is a single key.
         let Some((_, end)) = self.range.span() else {
             let found = state.index.get(from).and_then(|entry| entry.at(self.at));
             return Vec::from_iter(found.map(|found| hit(self.range.start().clone(), found, self.keys_only)));

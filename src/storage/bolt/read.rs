@@ -35,8 +35,9 @@ pub(crate) struct BoltFile {
     file: File,
     path: PathBuf,
     page_bytes: u64,
-    /// The number of pages in use, and the id of the root bucket's page.
+    /// The number of pages in use.
     pages: u64,
+    /// The id of the root bucket's page.
     root: u64,
 }
 
@@ -50,7 +51,7 @@ struct Node {
     elements: usize,
 }
 
-/// One element of a leaf page: a key with its value, or the name and header of a nested bucket.
+/// One element of a leaf page, not the page itself: a key with its value, or the name and header of a nested bucket.
 struct Leaf {
     is_bucket: bool,
     key: Bytes,
@@ -97,7 +98,7 @@ fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64)> {
 
 impl BoltFile {
     /// # Errors
-    /// `Io`; `Format` if the file is big-endian; `Corrupt` if neither meta page is valid.
+    /// `Io`; `Format` if the file is big-endian; `Corrupt` if neither meta page is valid, or the file is truncated.
     pub fn open(path: &Path) -> Result<Arc<BoltFile>> {
         let file = File::open(path).map_err(|err| Error::io("open", path, err))?;
         let len = file.metadata().map_err(|err| Error::io("read", path, err))?.len();
@@ -140,8 +141,8 @@ impl BoltFile {
                 // A bucket's value begins with the id of its root page.
                 let mut root = leaf.value.get(..8).ok_or_else(|| self.damaged(self.root, "a bucket has no root"))?;
                 let node = match root.get_u64_le() {
-                    // An inline bucket: its page follows the bucket's header in the value. It has no id, so errors name the file's root
-                    // page.
+                    // An inline bucket: its page follows the bucket's header in the value. That page has no id, so errors name the file's
+                    // root page.
                     0 => self.parse(self.root, leaf.value.slice(BUCKET_BYTES.min(leaf.value.len())..))?,
                     id => self.node(id, &mut left)?,
                 };
@@ -249,7 +250,8 @@ impl Cursor {
         Ok(None)
     }
 
-    /// The last key in the bucket. Call it on a new cursor: it descends from the root, through the last element of each node.
+    /// The last key in the bucket; `None` if the bucket is empty. Call it on a new cursor: it descends from the root, through the last
+    /// element of each node.
     ///
     /// # Errors
     /// As [`next`](Self::next).

@@ -1,13 +1,16 @@
 //! The read path: single records, scans, and a [`Reader`] for many records that are likely to be neighbours.
 //!
+//! The places and states of a record:
+//!
 //! - The in-memory *tail* holds new records.
-//! - *Blocks* on the backend hold older records. The *block map* indexes and caches blocks.
+//! - *Blocks* on the backend hold older records. The *block map* indexes blocks by their first revision, called `first` below, and caches
+//!   them.
 //! - A *large* record does not fit in a block, and is stored in separate *chunks*.
 //! - A record is *dead* once a compaction has removed it.
 //! - The in-memory *unsynced batches* hold each new block until it is synced. A block enters the map before it reaches the backend.
 //!
-//! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched
-//! as a *run* of consecutive blocks.
+//! A reader checks the tail first, then the block map, and only then the backend and the unsynced batches. Blocks that are likely to be
+//! needed next are prefetched as a *run* of consecutive blocks.
 //!
 //! Between two of these lookups a block may be repacked or a record marked dead. Each block has a unique id, so a reader can detect that
 //! the block was replaced, and then retries the lookup.
@@ -113,8 +116,8 @@ impl History {
     /// As [`get`](Self::get).
     pub fn scan_lazy(&self, from: Revision, to: Revision, visit: &mut dyn FnMut(Revision, &LazyRecord<'_>) -> Result<bool>) -> Result<()> {
         let mut cursor = from;
-        // The first revision and the id of the block that was visited last. The map's lookup by `cursor` may find that block again, and
-        // skips it unless another block has replaced it.
+        // The first revision and the id of the block that was visited last. The map's lookup by `cursor` skips that block, but not a block
+        // that has replaced it.
         let mut visited = None;
         let mut ahead = ReadAhead::default();
         while cursor < to {
@@ -285,8 +288,8 @@ impl History {
     }
 
     /// Returns the block that begins at `first`, for an ascending read that bypasses the cache; `None` if it was replaced meanwhile. Takes
-    /// it from the current run if possible. Otherwise starts a new run: of twice the length if all blocks of the last run were used, and of
-    /// one block if not.
+    /// it from the current run if possible. Otherwise starts a new run. The new run is twice as long as the last one if all of that run's
+    /// blocks were used, and one block long if not.
     pub(super) fn next_of_run(&self, ahead: &mut ReadAhead, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
         let was_used_up = ahead.blocks.is_empty();
         while let Some(next) = ahead.blocks.pop_front() {
@@ -300,8 +303,8 @@ impl History {
         }
         match ahead.blocks.pop_front() {
             Some(next) if next.first == first && next.id == meta.id => Ok(Some(next.block)),
-            // A run of one block is read here. A block that a longer run has left out is read here too: it is either not on the backend yet
-            // or damaged, and `fetch` distinguishes the two cases.
+            // Either the run is one block long, and nothing was read above, or `fetch_run` has left the block out. Such a block is either
+            // not on the backend yet or damaged, and `fetch` distinguishes the two cases.
             _ => self.fetch(first, meta, false),
         }
     }
@@ -394,7 +397,7 @@ impl History {
     }
 }
 
-/// Reads live records, and reads ahead when they are neighbours. The reader holds one block.
+/// Reads records that the caller knows to be live, and reads ahead when they are neighbours. The reader holds one block.
 pub struct Reader<'a> {
     history: &'a History,
     /// The most recently read block, with its first and last revision. The block may have been replaced since, but its records never
@@ -405,7 +408,8 @@ pub struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// The record of a revision, if it is in memory: never does I/O. `None` does not mean that the record does not exist.
+    /// The record of a revision, if it is in memory: never does I/O. `None` does not mean that the record does not exist, and a dead record
+    /// may still be returned.
     pub fn get_cached(&mut self, rev: Revision) -> Option<Record> {
         let stored = self.find_cached(rev)?;
         self.history.in_memory(rev, stored)
@@ -458,7 +462,8 @@ impl Reader<'_> {
     /// In a sequential read, caches the block of a revision and some of the following blocks.
     fn read_ahead(&mut self, rev: Revision) -> Result<()> {
         let Some(first) = read(&self.history.map).find(rev).map(|(first, _)| first) else { return Ok(()) };
-        // The read is sequential if it needs the block that follows the last run. Otherwise the run is one block, which the caller reads.
+        // The read is sequential if it needs the block that follows the last run. Otherwise the run is one block, and `get` reads it
+        // afterwards.
         let run = match self.next {
             Some((next, run)) if next == first => (2 * run).min(RUN_BLOCKS),
             _ => 1,

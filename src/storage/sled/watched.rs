@@ -9,9 +9,9 @@
 //! | a thread of the pool has panicked | gives up after a timeout |
 //! | the pool has no thread, because the process was at its thread limit when sled was first used | makes sled start one |
 //!
-//! The thread lives as long as its database, so that a flush never needs a new one. When the data is rewritten into a new database, the new
-//! database takes the thread over. This saves memory: opening a database allocates 8 MB, which glibc would keep in the arena of each new
-//! thread.
+//! The helper thread lives as long as its database, so that a flush never needs a new one. When the data is rewritten into a new database,
+//! the new database takes the thread over. This saves memory: opening a database allocates 8 MB, which glibc would keep in the arena of
+//! each new thread.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -32,13 +32,13 @@ const ROUNDS: u32 = 300;
 /// The beginning of the names of sled's threads.
 const POOL_NAME: &str = "sled-io";
 
-/// sled starts a further thread whenever more than seven jobs are queued, and each segment that fills up is one job. These writes fill
-/// about twelve segments of a scratch database.
+/// sled starts a further thread whenever more than seven jobs are queued, and each segment that fills up is one job. With these three
+/// constants, [`revive_pool`] fills about twelve segments of a scratch database.
 const SCRATCH_SEGMENT_BYTES: usize = 4096;
 const SCRATCH_VALUE: [u8; 512] = [0; 512];
 const SCRATCH_WRITES: usize = 96;
 
-/// The thread. Dropping this joins it, unless a call has timed out.
+/// The helper thread. Dropping this joins it, unless a call has timed out.
 pub(super) struct WatchedThread(JobThread);
 
 impl WatchedThread {
@@ -51,14 +51,14 @@ impl WatchedThread {
         watch(&self.0.submit(call)).inspect_err(|_| self.0.detach()).ok()
     }
 
-    /// As [`run`](Self::run), for a call that may take any time.
+    /// As [`run`](Self::run), but without a timeout. Returns `None` only if a call has panicked.
     pub fn run_to_end<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let outcome = self.0.submit(call);
         std::iter::repeat_with(|| watch(&outcome)).find(|watched| !matches!(watched, Err(RecvTimeoutError::Timeout)))?.ok()
     }
 }
 
-/// Waits for the outcome of a call. After each round without an outcome, revives sled's pool if the pool has no thread.
+/// Waits up to [`TIMEOUT`] for the outcome of a call. After each round without an outcome, revives sled's pool if the pool has no thread.
 fn watch<T>(outcome: &Receiver<T>) -> Result<T, RecvTimeoutError> {
     let mut scratch = None;
     let watched = wait_in_rounds(TIMEOUT, |round| {
@@ -87,7 +87,7 @@ fn revive_pool(scratch: &mut Option<Db>) -> ::sled::Result<()> {
     let db = scratch.take().map_or_else(|| config.open(), Ok)?;
     let db = scratch.insert(db);
     (0..SCRATCH_WRITES).try_for_each(|n| {
-        // sled skips a write that changes nothing.
+        // Vary the value, because sled skips a write that changes nothing.
         db.insert("key", [&n.to_be_bytes()[..], &SCRATCH_VALUE].concat()).map(drop)
     })
 }

@@ -4,10 +4,10 @@
 //! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
 //!
 //! # Liveness
-//! The control lane pings at every interval. The other lanes ping only while they serve a call or receive a large frame. When idle they
-//! ping less often, but still often enough to keep a firewall from dropping the connection. A side that receives nothing for several ping
-//! intervals closes the stream. Silence is measured in timer ticks rather than elapsed time, so a process that was paused does not conclude
-//! that its peers were silent.
+//! The control lane pings at every interval. The other lanes do so only while they serve a call or receive a *large* frame, one that takes
+//! more than one read to arrive. When idle they ping less often, but still often enough to keep a firewall from dropping the connection. A
+//! side that receives nothing for several ping intervals closes the stream. Silence is measured in timer ticks rather than elapsed time, so
+//! a process that was paused does not conclude that its peers were silent.
 //!
 //! A firewall may block the streams that one side dialed, but pass the streams that the other side dialed. A silent stream is therefore
 //! replaced sooner if a stream dialed in the opposite direction is working.
@@ -103,7 +103,7 @@ struct State {
     /// Ping intervals since the last received byte.
     quiet: u32,
     /// Like `quiet`, but also reset in each interval in which this side expects no data. The control lane always expects data; the others
-    /// do only while a call is pending or the stream is closing.
+    /// do only while one of this member's calls is pending or the stream is closing.
     waited: u32,
     /// Ping intervals since the stream was opened.
     age: u32,
@@ -129,7 +129,8 @@ impl State {
         }
     }
 
-    /// Whether the graceful close is complete. A goodbye from the peer is always answered with one, so both have been sent or queued.
+    /// Whether the graceful close is complete. Checking for the peer's goodbye is enough, because this side answers it at once with its
+    /// own.
     fn is_drained(&self) -> bool {
         self.has_peer_goodbye && self.pending.is_empty() && self.served == 0
     }
@@ -188,7 +189,7 @@ impl Stream {
         self.hello.lane()
     }
 
-    /// Queues a call. Calls are sent in the order in which they are queued.
+    /// Queues a call with the timeout `limit`. Calls are sent in the order in which they are queued.
     pub(super) fn call(self: &Arc<Self>, method: Method, request: &impl Message, limit: Duration) -> Result<PendingCall, CallError> {
         let mut state = lock(&self.state);
         if state.is_closed || state.goodbye.is_some() {
@@ -352,7 +353,7 @@ impl Driver<'_> {
             state.transferred = Some(Instant::now());
         }
         drop(state);
-        // The peer lists the lanes for which it has no stream. If this side still has a stream for such a lane, it is probably dead.
+        // The peer lists the lanes for which it has no stream. A stream that this side still has for such a lane is probably dead.
         self.link.replace_quiet_streams(ping.missing());
         if let Some(condition) = ping.condition {
             self.link.set_condition(condition.into_received());
@@ -366,7 +367,8 @@ impl Driver<'_> {
             metrics.received_bytes.add(request.len() as u64);
         }
 
-        // The flag of `frame::failure` says whether the call had no effect. That is certain only for a refusal, before the handler runs.
+        // The boolean argument of `frame::failure` says whether the call had no effect. That is certain only for a refusal, before the
+        // handler runs.
         let reply = |kind| Header { id, ..Header::of(kind) };
         let handling = self.admit_call(method).and_then(|method| Ok(self.link.local.handler()?.serve(method, request)));
         let handling = match handling {
@@ -502,7 +504,7 @@ impl Driver<'_> {
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
         // A peer without `pings_when_idle` is of an earlier release, and sends nothing on an idle lane. Its silence counts only while this
-        // side expects data.
+        // side expects data, as measured by `waited`.
         let silence = if self.stream.hello.pings_when_idle { state.quiet } else { state.waited };
         if silence > limit {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));

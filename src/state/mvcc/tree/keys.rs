@@ -88,8 +88,8 @@ impl<'a> Parts<'a> {
         // The keys are equal up to the end of the shorter prefix. After skipping that much, only one key can have any prefix left.
         let a = self.skip(shorter);
         let b = other.skip(shorter);
-        // That key is `front`, and `next` bytes of its prefix remain. Compare them with the rest of the other key, `back`. If they all
-        // match, compare the rest of `front` with what remains of `back`.
+        // That key is `front`, and `next` bytes of its prefix remain. The other key is `back`. Compare those bytes with `back.rest`. If
+        // they all match, compare `front.rest` with the remaining bytes of `back.rest`.
         let next = a.prefix.len().max(b.prefix.len());
         let (front, back) = if a.prefix.is_empty() { (b, a) } else { (a, b) };
         let middle = common(front.prefix, back.rest);
@@ -281,10 +281,12 @@ impl Keys {
         !key.starts_with(self.prefix())
     }
 
-    /// Returns where to split a full leaf so that `key`, which belongs at position `i`, fits into its half. `key` must start with the
-    /// leaf's prefix, and goes to the left half if `i <= cut`. The cut is near the middle, between the two neighbours with the shortest
-    /// common prefix, because both halves then keep the longest prefixes and the separator is short. Returns `None` if the leaf has fewer
-    /// than two keys, or if the rests of the half with `key` could exceed [`RESTS_BYTES_MAX`].
+    /// Returns where to split a full leaf so that `key`, which belongs at position `i`, fits into its half. The result, `cut`, is the
+    /// position of the right half's first key. `key` must start with the leaf's prefix, and goes to the left half if `i <= cut`.
+    ///
+    /// The cut is near the middle, between the two neighbours with the shortest common prefix, because both halves then keep the longest
+    /// prefixes and the separator is short. Returns `None` if the leaf has fewer than two keys, or if the rests of the half with `key`
+    /// could exceed [`RESTS_BYTES_MAX`].
     pub(super) fn cut_for(&self, i: usize, key: &[u8]) -> Option<usize> {
         let window = self.len * 3 / 8..self.len * 5 / 8 + 1;
         let cut = window.filter(|cut| (1..self.len).contains(cut)).min_by_key(|cut| {
@@ -295,7 +297,7 @@ impl Keys {
         (side + key.len() - self.prefix_len <= RESTS_BYTES_MAX).then_some(cut)
     }
 
-    /// Keeps the keys before `cut` and returns the remaining keys. Both lists must have at least one key.
+    /// Keeps the keys before `cut` and returns the remaining keys. Both halves must have at least one key.
     pub(super) fn split_off(&mut self, cut: usize) -> Keys {
         let right = self.slice(cut..self.len);
         *self = self.slice(0..cut);
@@ -310,7 +312,7 @@ impl Keys {
         Keys::pack(range.clone().map(|i| self.key(i)), prefix_len, whole - range.len() * (prefix_len - self.prefix_len))
     }
 
-    /// Merges two lists, if there is room; all keys of `right` must be after the keys of `self`.
+    /// Merges the keys of two leaves; `None` if they do not fit into one. All keys of `right` must be after the keys of `self`.
     pub(super) fn joined(&self, right: &Keys) -> Option<Keys> {
         let prefix_len = self.first().common(right.last());
         let side = |keys: &Keys| keys.rests_bytes().saturating_add(keys.len.saturating_mul(keys.prefix_len.saturating_sub(prefix_len)));
