@@ -179,8 +179,8 @@ impl Note {
 /// Like [`parse_invocation`], for the commands that are an [`Action`]. Prefer [`parse_invocation`], which knows all commands.
 ///
 /// # Errors
-/// As [`parse_invocation`], and for the commands `status`, `usage`, `top`, `embed`, `node`, `cluster`, `grpc-proxy` and `test-server`.
-/// Also for the settings that are not part of a [`Config`], such as the root password.
+/// As [`parse_invocation`]. This function also refuses the commands `status`, `usage`, `top`, `embed`, `node`, `cluster`, `grpc-proxy` and
+/// `test-server`, and the settings that are not part of a [`Config`], such as the root password.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -249,12 +249,13 @@ fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -
     }
     let mut settings = ServerSettings::default();
     let mut notes = Vec::new();
+    // `Err`, used as a function, stops at the first invalid value.
     load_settings(args, env, read_file, &mut settings, &mut notes, &mut Err)?;
     Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes, standalone: settings.standalone })))
 }
 
-/// Reads and validates a server's settings. `refuse` gets the error for each invalid value: it returns `Err` to stop, or `Ok` to go on.
-/// Passing `&mut Err`, the constructor used as a function, therefore stops at the first error.
+/// Reads and validates a server's settings. `refuse` is called with the error for each invalid value: it returns `Err` to stop, or `Ok` to
+/// go on.
 fn load_settings(
     args: ServerArgs,
     env: &Env,
@@ -267,7 +268,7 @@ fn load_settings(
     // Replace the values that etcd accepts but that cannot work, with a warning for each.
     corrections::correct(settings, notes);
     settings.configure_rotation(notes)?;
-    // With `--restore=auto`, warn if the backups are too weak for an automatic restore. The flags' names are for the message.
+    // With `--restore=auto`, warn if there is no continuous backup. The flags' names are for the message.
     if settings.standalone.restores {
         notes.extend(
             settings.standalone.backup.self_restore_warning(["restore", "backup-continuous", "backup-schedule"]).map(Note::warning),

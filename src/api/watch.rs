@@ -66,7 +66,7 @@ const LEADER_POLL: Duration = Duration::from_millis(10);
 
 /// Handles a call that requires a leader while there is none. The call is refused at once, unless the member started less than
 /// [`LEADERLESS_CHECKS`] election timeouts ago. In that case it waits for a leader, because etcd does not accept connections until it has
-/// found its leader.
+/// found its leader. The wait and the usual permission check then run in the returned `Admission::Pending`.
 pub(super) fn admit_with_first_leader(
     member: &Arc<Member>,
     path: &str,
@@ -107,6 +107,7 @@ impl Api {
         // Only a stream of renewals needs to learn of the shedding here. Watches, and the locks and elections that wait on watches, get the
         // same error from their session.
         let mut shedding = (path == super::methods::LEASE_KEEP_ALIVE.path).then(|| member.shedding());
+        // For any other stream this yields `None`, which disables its branch of the `select!`.
         let shed = async move { shedding.as_mut()?.wait_for(|is_shedding| *is_shedding).await.ok().map(drop) };
         let leaderless = async move {
             if !requires_leader {
@@ -273,6 +274,7 @@ impl Frame {
 }
 
 impl Replies for WatchStream {
+    /// Appends the next response to `out`, and returns the parts of it that are too large to copy.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
         loop {
             let Some(large) = &mut self.large else {
@@ -293,7 +295,8 @@ impl Replies for WatchStream {
 }
 
 impl WatchStream {
-    /// Handles the client's requests, and returns the next response as [`encode`](Self::encode) does.
+    /// Handles the client's requests, and returns the next response. `Ok(None)` does not end the stream: it means that `self.large` has
+    /// been started, and must be polled instead.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame>, Status>> {
         // A quarantined member knows that its state is corrupt.
         if self.member.is_quarantined() {

@@ -12,10 +12,10 @@
 //! 3. It puts etcd's files in the place of quorate's.
 //!
 //! # Indexes
-//! A quorate entry is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
-//! alike: a quorate entry ends at the etcd index `index * SLOTS + revision`, with the revision after that entry. That leaves an etcd index,
-//! or *slot*, for each request that creates a revision, and [`SLOTS`] (16) more for others, such as lease grants. Unused slots are filled
-//! with empty entries. In this example entry 7 is committed, and entries 8 and 9 are not:
+//! A quorate entry is a batch, but etcd needs an entry for each request. So each quorate entry maps to a run of etcd indexes, or *slots*,
+//! by a rule that all members apply alike: the run ends at `index * SLOTS + revision`, where `revision` is the store's revision after the
+//! entry. That leaves a slot for each request that creates a revision, and [`SLOTS`] (16) more for others, such as lease grants. Unused
+//! slots are filled with empty entries. In this example entry 7 is committed, and entries 8 and 9 are not:
 //!
 //! ```text
 //! quorate entry    7                   8: put, put, grant                 9: failed txn
@@ -29,7 +29,8 @@
 //!   that quorate could have elected, and that member has every acknowledged write.
 //! - The export is refused unless a majority of the voters has run quorate. A member that was never converted from etcd still has its old,
 //!   smaller indexes. Its log is behind the logs of that majority, so it is never elected.
-//! - An uncommitted request is written only if it succeeds when applied here. If etcd might reject such a request, the export is refused.
+//! - An uncommitted request is written only if it succeeds when applied here. If etcd might still reject it, because of an alarm, the
+//!   export is refused.
 
 use std::io::Write;
 use std::os::unix::fs::symlink;
@@ -107,8 +108,8 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
         let why = if data_dir.exists() { "it is not the data directory of a standalone member" } else { "it does not exist" };
         return Err(refused(data_dir, why));
     };
-    // The new files must get the server's user as their owner (`give`). Take it from `state`, because a volume's top directory may belong
-    // to root.
+    // The new files must belong to the server's user; `owner.give` changes a path's owner to that user. Take the user from `state`, because
+    // a volume's top directory may belong to root.
     let owner = Owner::of(&member.join("state"));
 
     let wal_dir = log_dir::last_used(&member)?;
@@ -126,6 +127,7 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     let _log_lock = outside.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
 
     let source = ExportedMember { data_dir, identity: &identity, wal_dir: &wal_dir };
+    // The closure fills a new, empty directory, which then takes the place of `member`.
     let (revision, aside) = replace_member(data_dir, None, |dir| {
         if let Some(target) = &linked {
             symlink(target, dir.wal()).map_err(|err| Error::io("create the link", dir.wal(), err))?;

@@ -112,6 +112,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     // `readable_part` takes a directory without segments for an empty log. Here, a missing log counts as damage.
     let what = "it is missing; if the log is elsewhere, set --wal-dir".into();
     let damage = if log_dir::has_log(&wal_dir)? { damage } else { Some(Error::Corrupt { path: wal_dir.clone(), offset: None, what }) };
+    // Record the log's damage, if there is any.
     let is_log_intact = found.unless_damaged(damage.map_or(Ok(()), Err))?.is_some();
     let ends = log.log_state();
     found.log_entries = (!ends.is_empty()).then(|| (ends.first, ends.next() - 1));
@@ -138,7 +139,8 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     };
     found.is_complete = is_log_intact && is_replayed && state.machine.applied_log_id().is_some();
 
-    // A salvaged state is used only if it reaches a later log entry than the replay above. `None`, for no entry, is less than any.
+    // A salvage is for a state that exists but cannot be opened, if the log alone was not enough. The salvaged state is used only if it
+    // reaches a later log entry than the replay above. `None`, for no entry, is less than any.
     let is_salvageable = found.state.is_none() && !found.is_complete && member.join("state").is_dir();
     if options.salvage
         && is_salvageable
@@ -170,7 +172,7 @@ pub(crate) fn cluster_in(data_dir: &Path) -> Result<(Timeline, Membership)> {
 }
 
 impl Inspection {
-    /// Records an error that indicates damage and returns `None`. Other errors are propagated.
+    /// Returns the value that was read. If the error indicates damage, records it and returns `Ok(None)`. Other errors are propagated.
     fn unless_damaged<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
         let is_damage = |error: &Error| match error {
             Error::Io { source, .. } => is_unreadable(source),

@@ -57,7 +57,8 @@ impl Watch {
         Watch { watermarks: watermarks.to_vec(), quiet_since: Instant::now(), allows_move: true }
     }
 
-    /// Watches watermarks that were recorded after the last upload, so any move proves that a cluster still runs.
+    /// Begins with watermarks that were recorded after the last upload, so even the first move proves that a cluster still runs. The quiet
+    /// time counts from `quiet_since`.
     pub fn of_final(watermarks: &[Watermark], quiet_since: Instant) -> Watch {
         Watch { watermarks: watermarks.to_vec(), quiet_since, allows_move: false }
     }
@@ -109,7 +110,8 @@ impl Watch {
         *self = Watch { allows_move: self.allows_move, ..Watch::new(watermarks) };
     }
 
-    /// Excludes `time` from the quiet time that has passed so far.
+    /// Excludes `time` from the quiet time that has passed so far. This is for the duration of a read: a store that hangs accepts no
+    /// heartbeats either.
     pub(super) fn discount(&mut self, time: Duration) {
         self.quiet_since += time;
     }

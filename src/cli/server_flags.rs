@@ -21,7 +21,8 @@ use crate::config::{
     AutoCompactionMode, ClusterState, Password, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration, parse_endpoints,
 };
 
-// The reasons why a flag in `UNUSED_FLAGS` has no effect. `REJECTED` is for an accepted flag that belongs to a rejected feature.
+// The reasons that `UNUSED_FLAGS` gives for not using a flag. Despite its name, `REJECTED` is for an accepted flag: the flag only tunes a
+// feature whose main flag is rejected.
 const DISCOVERY: &str = "v2 discovery is not supported; use discovery-endpoints or discovery-srv, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
 const BACKEND: &str = "the storage engine has no such setting";
@@ -29,6 +30,7 @@ const ALWAYS: &str = "this is always enabled";
 const REJECTED: &str = "it only tunes an unsupported feature";
 const OBSOLETE: &str = "etcd ignores it, too";
 
+/// A flag that is an instruction rather than a setting.
 const fn command(name: &'static str, kind: ValueKind, help: &'static str) -> Flag<ServerSettings> {
     Flag { name, kind, default: "", help, group: "General", effect: FlagEffect::Command }
 }
@@ -47,6 +49,7 @@ const UNSAFE: &str = "Unsafe";
 /// `None` stands for `auto`, which the binary resolves before it starts the server.
 const CLUSTER_STATES: &[(&str, Option<ClusterState>)] =
     &[("new", Some(ClusterState::New)), ("existing", Some(ClusterState::Existing)), ("auto", None)];
+/// Whether a member may restore its cluster from the backup store by itself.
 const RESTORE_MODES: &[(&str, bool)] = &[("never", false), ("auto", true)];
 pub(super) const MIN_VERSIONS: &[(&str, TlsVersion)] =
     &[("", TlsVersion::V1_2), ("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
@@ -309,10 +312,12 @@ fn or_all(value: &str) -> Parsed<Vec<String>> {
     list(value).map(|items| if items.is_empty() { vec!["*".into()] } else { items })
 }
 
+/// Parses a duration; zero selects the default of ten minutes, and a value below the minimum is raised to it.
 fn progress_interval(value: &str) -> Parsed<Duration> {
     Ok(time_or_default(600_000)(value)?.max(WATCH_PROGRESS_INTERVAL_MIN))
 }
 
+/// Parses a number; zero or a negative number selects the default.
 fn batch_limit(value: &str) -> Parsed<usize> {
     Ok(usize::try_from(int::<i64>(value)?).ok().filter(|limit| *limit > 0).unwrap_or(1_000))
 }

@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in
-//!   its certificate applies. That method lists the exceptions, for embedded clusters.
+//!   its certificate applies. There are two exceptions: an in-process client, and a client of an embedded cluster; see that method.
 
 use futures_util::stream::BoxStream;
 use http::HeaderValue;
@@ -28,9 +28,11 @@ use crate::proto::etcdserverpb::{
 };
 
 impl Client {
-    /// Returns a client that shares this connection and acts for the caller with this token. An in-process client is returned unchanged.
-    /// The client of an embedded cluster ignores the token, because that store has no users. Its calls are still routed, either to the
-    /// node's own member or to the other servers, but the `forwarding` router leaves out the node's own credentials.
+    /// Returns a client that shares this one's connections, and acts for the caller with this token. The result depends on the backend:
+    /// - Remote, or routed to an external etcd: the calls carry `token`.
+    /// - Routed to an embedded cluster: `token` is ignored, because that store has no users. The calls still go to the node's own member or
+    ///   to the other servers, but through the `forwarding` router, which leaves out the node's own credentials.
+    /// - In-process: the client is unchanged.
     pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
         let backend = match &self.backend {
             ClientBackend::Routed(router) if router.route().is_embedded() => ClientBackend::Routed(router.forwarding()),
@@ -39,8 +41,8 @@ impl Client {
         Client { backend, namespace: self.namespace.clone(), gate: self.gate.clone() }
     }
 
-    /// The backend for calls that are forwarded without being decoded. An in-process call needs a decoded request, so an in-process client
-    /// has no such backend, and a routed client reaches even its node's own server over a socket.
+    /// The backend for calls that are forwarded still encoded. An in-process call needs a decoded request. So this fails for an in-process
+    /// client, and a routed client reaches even its node's own server over a socket.
     pub(super) fn remote_backend(&self) -> Result<RemoteBackend> {
         match &self.backend {
             ClientBackend::Remote(remote) => Ok(remote.clone()),
@@ -49,7 +51,7 @@ impl Client {
         }
     }
 
-    /// Forwards a unary call.
+    /// Forwards a unary call. At a node, a call that needs a leader must first pass the node's `gate`, like a write.
     pub(crate) async fn forward(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
         if method.kind.needs_leader {
             self.check_writable().await?;

@@ -12,7 +12,7 @@ use crate::util::unix_time;
 /// The status of a cluster, in the format of `/status.json`.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// The combination of all answers. Its `basis` is the status of the one member or node on which it is based.
+    /// The combination of all answers. It is built on the status of one member or node, its `basis`.
     combined: Combined,
     /// `combined` as JSON.
     document: Value,
@@ -46,8 +46,8 @@ impl ClusterStatus {
         Ok(ClusterStatus { document: combined.to_json(), combined })
     }
 
-    /// Adds a warning for each endpoint that has failed, unless there is a problem already; see [`Combined::warn_of_endpoints`]. `failures`
-    /// has each such endpoint and its error.
+    /// Adds a warning for each of `failures`, an endpoint and its error. Adds none if the status already has a problem, which may be their
+    /// cause; see [`Combined::warn_of_endpoints`].
     pub(super) fn warn_of_endpoints(&mut self, failures: &[(String, String)]) {
         self.combined.warn_of_endpoints(failures);
         self.document = self.combined.to_json();
@@ -88,7 +88,8 @@ impl ClusterStatus {
         lines.iter().map(|line| printable(line) + "\n").collect()
     }
 
-    /// The label, role, state, lag in log entries, and address of each member, and of the clients that have a problem.
+    /// A row for each member, and then for each client that has a problem. The columns are label, role, state, lag in log entries, and
+    /// address.
     pub fn members(&self) -> Vec<[String; 5]> {
         let row = |server: &Value| {
             // Releases up to 0.1.3 publish neither a label nor a state.
@@ -111,7 +112,7 @@ impl ClusterStatus {
         Some(format!("{} of {known} answer", clients["answering"].as_u64()?))
     }
 
-    /// The used space, the last backup, and the name of the member or node on whose status this one is based, each with a label.
+    /// Three labelled values: the used space, the last backup, and the member or node whose status is the basis of this one.
     pub fn facts(&self) -> [(&'static str, String); 3] {
         let space = match (self.document["space"]["usedBytes"].as_u64(), self.document["space"]["quotaBytes"].as_u64()) {
             (Some(used), Some(quota)) => format!("{} of {} ({}%)", bytes(used), bytes(quota), percent(used, quota)),

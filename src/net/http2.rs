@@ -38,7 +38,7 @@ pub(crate) struct FrameScanner {
     /// The next frame's header, of which `seen` bytes have arrived.
     head: [u8; FRAME_HEAD],
     seen: usize,
-    /// The bytes of the current payload, or of the preface, that remain before that header.
+    /// The number of bytes that remain of the current payload, or of the preface. The next header follows them.
     left: usize,
 }
 
@@ -54,7 +54,7 @@ impl FrameScanner {
         FrameScanner { left: PREFACE.len(), ..FrameScanner::default() }
     }
 
-    /// Takes the next part. Returns `None` once all bytes are consumed.
+    /// Takes the next part from the front of `bytes`. Returns `None` once they are used up; an incomplete header is kept for the next call.
     pub fn next_part(&mut self, bytes: &mut &[u8]) -> Option<FramePart> {
         let wanted = if self.left > 0 { self.left } else { FRAME_HEAD - self.seen };
         let taken = bytes.split_off(..wanted.min(bytes.len())).filter(|taken| !taken.is_empty())?;

@@ -1,6 +1,7 @@
-//! The work of the node or member that a recovery's plan has chosen. The operator's command first *surveys* the nodes, and each offers its
-//! *sources* of data: its server, the files of a former server, or a backup. The command then sends the chosen node an *order*, which names
-//! one of that node's sources.
+//! Builds a new cluster on the node or member that a recovery's plan has chosen.
+//!
+//! The operator's command first *surveys* the nodes, and each offers its *sources* of data: its server, the files of a former server, or a
+//! backup. The command then sends the chosen node an *order*, which names one of that node's sources.
 //!
 //! The node *stages* a new cluster from that source, which means that it builds the cluster in a separate directory, and confirms that the
 //! plan still holds. Only then does the embedded or standalone mode install the result in place of the current server.
@@ -87,8 +88,9 @@ impl Rebuilder {
         Rebuilder { sources, state: Mutex::default(), ordered: Notify::new(), job: Arc::default() }
     }
 
-    /// Accepts an order to rebuild the cluster from an offered source. A repeated order has no further effect. `resolution` is the
-    /// operator's decision, with the [timelines](crate::raft::timeline) to replace. `own` is the profile of this node's server.
+    /// Accepts an order to rebuild the cluster from an offered source. While an order is in progress, any further one succeeds without
+    /// effect. `resolution` is the operator's decision, with the [timelines](crate::raft::timeline) to replace. `own` is the profile of
+    /// this node's server.
     ///
     /// # Errors
     /// `Busy` if the last survey had no such source, or if the source's cluster has a quorum again.
@@ -162,6 +164,7 @@ impl Rebuilder {
         false
     }
 
+    /// Stages the new cluster by running the free function `build` on a blocking thread. A damaged source is recorded, and is an error.
     async fn build(&self, order: Order, staging: Arc<dyn Staging>) -> Result<ServerDir> {
         let hung = || Error::Failed("the backup store hangs. Repeat the command when it answers, or after a restart of this server".into());
         // If the lock is still held, the thread of an earlier order is stuck in a read of the store.
@@ -198,8 +201,10 @@ impl Rebuilder {
         }
     }
 
-    /// Runs the checks that [`lifecycle::next_step`] asks for, until the staged cluster may be installed. They look for signs that a
-    /// cluster which is presumed lost still runs, and for writes of this node's own server that would be lost.
+    /// Runs the checks that [`lifecycle::next_step`] asks for, until the staged cluster may be installed. They are, in this order:
+    /// - `Predecessor`: does a cluster that is presumed lost still write to the backup store?
+    /// - `Log`: does this node's own server have writes that must not be lost?
+    /// - `Peers`: do the other servers show that a cluster which is presumed lost still runs?
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
         // `new` summarizes the staged cluster's log. `confirmation` has the positions of the replaced clusters in the backup store, which
         // must not have advanced. It is part of the staged server's verdict file.
@@ -235,8 +240,9 @@ impl Rebuilder {
         }
     }
 
-    /// Decides whether the `new` cluster may replace this node's own server, by the same rule that the other servers apply when they meet
-    /// it. If the server has writes that are given up, saves them as a backup.
+    /// Decides whether the `new` cluster may replace this node's own server (`Replaced`), or the recovery must fail (`Stays`). The rule is
+    /// the one that the other servers apply when they meet the new cluster. If the server has writes that are given up, saves them as a
+    /// backup.
     async fn replace_server(&self, server: Option<&Arbiter>, new: &LogSummary) -> Fate {
         // Without a server, or without readable data, there is nothing to lose.
         let Some(server) = server else { return Fate::Replaced };
@@ -248,6 +254,7 @@ impl Rebuilder {
         match rule::loss(new, &own) {
             Loss::None => {}
             Loss::Unaccepted if is_counted => return Fate::Stays,
+            // The result is only the text of a warning. A failure to save does not stop the recovery.
             loss => drop(server.give_up(new, loss).await),
         }
         Fate::Replaced

@@ -183,7 +183,7 @@ impl Drop for JobThread {
 }
 
 /// Builds a current-thread runtime for the calling thread, which must not be within another runtime. Its blocking pool starts with one
-/// thread, and grows to `pool_threads`.
+/// thread, and grows on demand to at most `pool_threads`.
 pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtime> {
     let hook = current_hook();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -195,8 +195,9 @@ pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtim
         .on_thread_start(move || run_hook(hook.clone()))
         .build()?;
 
-    // Start the pool's first thread. Retry for a while, because giving up can leak descriptors: a failed attempt leaves a job that no
-    // thread has taken, and with tokio's feature `test-util` that job keeps the runtime's descriptors open.
+    // Start the pool's first thread with a `PoolProbe`, which fails instead of panicking. Retry for a while, because giving up can leak
+    // descriptors: a failed attempt leaves a job that no thread has taken, and with tokio's feature `test-util` that job keeps the
+    // runtime's descriptors open.
     let mut probe = PoolProbe::new()?;
     for _ in 1..POOL_ATTEMPTS {
         if probe.start_thread(runtime.handle()).is_ok() {
@@ -207,7 +208,8 @@ pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtim
     probe.start_thread(runtime.handle()).map(|()| runtime)
 }
 
-/// Starts a thread that builds a [`runtime`], and passes it to `run`. Returns when the runtime exists.
+/// Starts a thread that builds a [`runtime`] and passes it to `run`. Returns as soon as the runtime exists. The threads of its blocking
+/// pool are named `<name>-long`.
 pub(crate) fn spawn_runtime(
     name: &str,
     pool_threads: usize,

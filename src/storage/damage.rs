@@ -59,7 +59,7 @@ pub(super) fn length_if_existing(path: &Path) -> Result<Option<u64>> {
     })
 }
 
-/// Copies a file, with zeros in place of the pages that cannot be read.
+/// Copies a file, with zeros in place of the pages that cannot be read. If the file is too damaged to open, the copy is empty.
 pub(super) fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
     const PAGE: usize = 4096;
     // Try a plain copy first. The two empty arms fall through to copying page by page.
@@ -107,7 +107,7 @@ struct Findings {
 }
 
 impl Damage {
-    /// Records an error if it is damage. The first finding is logged.
+    /// Records an error if it is damage. The error is kept and logged only if no damage is currently known.
     pub fn report(&self, error: &Error) {
         if !matches!(error, Error::Corrupt { .. }) {
             return;
@@ -126,7 +126,7 @@ impl Damage {
         self.report(error);
     }
 
-    /// The first finding.
+    /// The first finding since the damage was last cleared; `None` if no damage is known.
     pub fn first(&self) -> Option<Error> {
         lock(&self.found).first.clone()
     }

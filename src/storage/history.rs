@@ -2,30 +2,41 @@
 //! deletion of a key. The backend is an ordered map on disk, normally sled.
 //!
 //! # Design
-//! A new record passes through three stages, and can be read in each:
+//! A new record passes through three stages, and can be read in each: the tail, a block in memory, and a block on the backend.
 //! ```text
 //! append ──> tail (memory) ──write_out──> block, in the unsynced batches and the cache ──backend.apply──> block on the backend
 //!                                                                                      ──sync──────────> survives a power cut
 //! ```
-//! - The **tail** (`history/tail.rs`) holds the records that are appended as log entries are applied. [`commit`](History::commit) marks the
-//!   end of a log entry.
+//! - The *tail* (`history/tail.rs`) holds the records that are appended as log entries are applied. [`commit`](History::commit) marks the
+//!   end of a log entry, and its argument identifies that entry.
+//! - The *block map* (`history/map.rs`) lists all blocks, and caches some of them.
 //! - *Meta values* are small named values stored alongside the records: callers keep leases, alarms and the membership in them
 //!   ([`put_meta`](History::put_meta)).
-//! - [`write_out`](History::write_out), on the background writer's thread, packs all committed records into blocks. It then builds *one
-//!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values and the manifest. The batch also holds the
-//!   argument of `commit`, which identifies the last applied log entry. The stored state is therefore always the state after a whole number
-//!   of log entries.
-//! - The *manifest* is the stored value that describes all others: the batch's sequence number, counts, and a digest of their checksums.
-//! - The batch is **published first and applied second**: the batch joins the list of unsynced batches, its blocks are added to the block
-//!   map, and its records leave the tail. Only then is the batch applied to the backend. Memory is therefore always ahead of the backend by
-//!   the unsynced batches. If the backend fails, or has lost its last batches after a `reopen`, the unsynced batches are reapplied in
-//!   order, starting after the sequence number in the backend's manifest. Readers are not affected.
-//! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
-//!   a block, the block's bitmap is updated. Marking needs no log entry, so a compaction completes even on an idle store. Marks made
-//!   between two entries are written with one of the next two batches. If no entry was committed meanwhile, that batch repeats the argument
-//!   of the last `commit`. A crash may undo the marks; the caller marks the records again after a restart. A block without live records is
-//!   deleted immediately. A block that is less than half live is rewritten, together with small neighbours, by
-//!   [`collect`](History::collect).
+//! - A record is *dead* once a compaction has removed it ([`mark_dead`](History::mark_dead)), and *live* until then. Each block has a
+//!   bitmap of its dead records.
+//! - The *manifest* is the stored value that describes all others: the last batch's sequence number, counts, and a digest of their
+//!   checksums.
+//!
+//! ## Writing
+//! [`write_out`](History::write_out) runs on the background writer's thread, and takes these steps:
+//! - It packs all committed records into blocks.
+//! - It builds *one atomic batch* of these blocks, the bitmaps, the meta values, the manifest and the argument of the last `commit`. The
+//!   stored state is therefore always the state after a whole number of log entries.
+//! - It *publishes* the batch: the batch joins the list of unsynced batches, its blocks enter the block map, and its records leave the
+//!   tail.
+//! - Only then does it apply the batch to the backend.
+//!
+//! Memory is therefore always ahead of the backend by the unsynced batches. If the backend fails, or has lost its last batches after a
+//! `reopen`, the unsynced batches are reapplied in order, starting after the sequence number in the backend's manifest. Readers are not
+//! affected.
+//!
+//! ## Dead records
+//! A dead record in the tail is never written; one in a block is marked in the block's bitmap. A block without live records is deleted
+//! immediately. A block that is less than half live is rewritten, together with small neighbours, by [`collect`](History::collect).
+//!
+//! Marking needs no log entry, so a compaction completes even on an idle store. Marks made between two entries are written with one of the
+//! next two batches. If no entry was committed meanwhile, that batch repeats the argument of the last `commit`. A crash may undo the marks;
+//! the caller marks the records again after a restart.
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
@@ -276,7 +287,7 @@ struct WriterState {
     next_id: u64,
 }
 
-/// A batch that is published, and perhaps applied, but not yet synced.
+/// A batch that is published, and perhaps applied to the backend, but not yet synced.
 struct PendingBatch {
     sequence: u64,
     /// The puts of this batch are sorted by key.
@@ -406,7 +417,7 @@ impl History {
         self.subtract_live(records, bytes);
     }
 
-    /// Ends a log entry: everything since the last commit is stored in one batch with `applied`, or not at all.
+    /// Ends a log entry, which `applied` identifies. Everything since the last commit is stored in one batch with `applied`, or not at all.
     ///
     /// # Panics
     /// When `applied` is larger than [`META_BYTES_MAX`].

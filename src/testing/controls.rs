@@ -52,7 +52,7 @@ struct State {
     members: BTreeMap<String, Weak<Member>>,
     /// The members' names. A member's index here is its *number*, by which faults and streams refer to it.
     names: Vec<String>,
-    /// The members' client ports. Embedded nodes register none.
+    /// The listeners that serve the members' clients. Embedded nodes register none.
     ports: Vec<Weak<ClientPort>>,
     /// The members that a partition separates from any majority.
     isolated: BTreeSet<String>,
@@ -112,6 +112,7 @@ impl Interceptor for MemberControls {
         lock(&self.controls.state).streams.open(self.number, path)
     }
 
+    /// Observes the requests of a keep-alive stream, to record the leases that it renews.
     fn tap(&self, _: &str) -> Option<Arc<dyn RequestTap>> {
         Some(lock(&self.controls.state).streams.tap_keep_alives(self.number))
     }
@@ -164,7 +165,8 @@ impl Controls {
     pub async fn advance_renewing(&self, by: Duration) -> Result<()> {
         let leader = self.leader().await?;
 
-        // A client may not have renewed a new lease yet, so give it time to do so.
+        // A client may not have renewed a new lease yet. Wait until all leases have been renewed, but at most until `FIRST_RENEWAL` after
+        // the last grant. If no grant was seen, do not wait.
         let last_grant = lock(&self.state).last_grant;
         self.until("the first renewals", || {
             let leases = lock(&leader.machine.lessor).leases();
@@ -178,7 +180,8 @@ impl Controls {
         join_few(ports.iter().map(|port| port.catch_up())).await;
         let spared = {
             let state = lock(&self.state);
-            // Count only the streams at members that are not isolated. `member` is a number.
+            // Count only the streams at members that are not isolated. `member` is a number; a member without a registered name is never
+            // isolated.
             state.streams.kept_alive(|member| state.names.get(member).is_none_or(|name| !state.isolated.contains(name)))
         };
         self.advance_sparing(by, &spared).await
@@ -194,8 +197,8 @@ impl Controls {
             }
         };
 
-        // Wait until the leader has revoked the expired leases. Without a quorum it never will, and `report_ended_leases` then fails with
-        // `NoLeader`.
+        // Wait until the leader has revoked the expired leases. `is_complete_at` also repeats the expiry at a new leader. Stop waiting if
+        // the quorum is lost: `report_ended_leases` then fails with `NoLeader`.
         let is_done = || self.running().iter().any(|member| skip.is_complete_at(member)) || !self.has_quorum();
         self.until("the expiry of leases", is_done).await?;
         self.report_ended_leases().await
@@ -366,7 +369,8 @@ impl Controls {
         })
     }
 
-    /// Waits until there is a leader that has taken over lease expiry and is recognized by all running members.
+    /// Waits until there is a leader that has taken over lease expiry and is recognized by all running members. Fails with `NoLeader` as
+    /// soon as the running members are no quorum.
     pub(super) async fn leader(&self) -> Result<Arc<Member>> {
         let mut leader = None;
         let is_settled = || {

@@ -6,8 +6,8 @@
 //!                                     <- {"result":{"header":{..},"created":true}}     each line of the response body is one message
 //! ```
 //!
-//! As in etcd, the method is always POST. The token is passed as `Authorization` or, because a web page cannot set headers here, as the
-//! subprotocol `Bearer, TOKEN` or a cookie named `token`.
+//! The upgrade request is a GET, but the gateway handles the call as a POST, as etcd does. The token is passed as `Authorization` or,
+//! because a web page cannot set headers here, as the subprotocol `Bearer, TOKEN` or a cookie named `token`.
 //!
 //! # Invariants
 //! - The *session*, which is the future that serves an upgraded connection, runs in that connection's task. It stops when the connection
@@ -64,7 +64,7 @@ fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
     if asks { headers.get(SEC_WEBSOCKET_KEY) } else { None }
 }
 
-/// The client's token, from a cookie, the subprotocol or the `Authorization` header.
+/// The client's token, from the first of these that has one: the cookie, the subprotocol, the `Authorization` header.
 fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let cookies = text(COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));

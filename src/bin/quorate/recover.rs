@@ -16,11 +16,14 @@ use super::output::{as_columns, printable, table};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
+    /// Embedded nodes: `quorate node recover`.
     Nodes,
+    /// Standalone members: `quorate cluster recover`.
     Members,
 }
 
-/// Recovers standalone members. `is_confirmed` stands for `--yes`. Returns the command's last line of output.
+/// Recovers standalone members. Never asks the operator: unless `is_confirmed` (`--yes`) is set, it prints the plan and fails. Returns the
+/// command's last line of output.
 pub async fn members(admin: &ClusterAdmin, keep: Option<&str>, is_confirmed: bool, without_backups: bool) -> Result<String, String> {
     let plan = admin.plan_recovery(keep, without_backups).await?;
     // Only embedded nodes issue credentials that a recovery could invalidate.
@@ -44,10 +47,11 @@ pub async fn nodes(admin: &Admin, keep: Option<&str>, is_confirmed: bool) -> Res
     let plan = plan.map_err(explain)?;
     let outline = plan.outline();
 
+    // A plan has no sides if a recovery has already begun. It then needs no consent.
     if outline.sides.is_empty() {
         print("A recovery has already begun; waiting for it to complete.\n");
     } else {
-        // Credentials are lost only if a new cluster is built (`rebuild`), at a node that lacks the key of the cluster's own CA.
+        // The credentials stay valid unless a new cluster is built (`rebuild`) at a node that lacks the key of the cluster's own CA.
         let chosen = show(outline, Mode::Nodes, plan.rebuild().is_none_or(|rebuild| rebuild.keeps_credentials))?;
         if is_confirmed {
             check_unattended(outline, chosen, keep)?;

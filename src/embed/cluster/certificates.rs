@@ -2,8 +2,10 @@
 //!
 //! A server signs its own certificate. A client requests a certificate in its next poll of a server; that poll is authenticated by the
 //! shared token, and needs neither a valid certificate nor a quorum. Servers and clients renew their certificates halfway through the
-//! lifetime, and as soon as another CA has become active. The CAs are kept in the cluster *record*, which each node stores outside the Raft
-//! log. In the code a CA is an *authority*, and the *authority time* is the clock by which all nodes activate and retire CAs.
+//! lifetime, and as soon as another CA has become active.
+//!
+//! The CAs are kept in the cluster *record*, which each node stores outside the Raft log. In the code a CA is an *authority*, and the
+//! *authority time* is the clock by which all nodes activate and retire CAs.
 //!
 //! A client stores its certificate, so that its local etcd endpoint can be reached after a restart while all servers are down.
 
@@ -43,15 +45,19 @@ impl Certificates {
 
         let is_half_over =
             |expiry: SystemTime| expiry.duration_since(now).unwrap_or_default() <= now.duration_since(installed).unwrap_or_default();
-        // After the clock was set back, the certificate may not be valid yet.
+        // Renew if the clock was set back, because the certificate may not be valid yet. Also renew if it is not from the active CA
+        // (`expiry` is `None`), or if half of the time from its installation to its expiry has passed.
         now < installed || self.expiry(record).is_none_or(is_half_over)
     }
 
-    /// Loads a client's stored certificate, for use until it is renewed. Returns whether a valid certificate was loaded.
+    /// Loads a client's stored certificate, for use until it is renewed. Returns false, and changes nothing, if the stored one is missing
+    /// or invalid, or if a newly issued one is already installed.
     pub fn restore(&self, record: &RecordStore) -> bool {
         lock(&self.installed).is_none() && self.tls.set_certificate(record.certificate().to_vec()).is_ok()
     }
 
+    /// Begins to use a newly issued certificate.
+    ///
     /// # Errors
     /// As [`NodeTls::set_certificate`].
     pub fn install(&self, certificate: Vec<u8>) -> Result<()> {

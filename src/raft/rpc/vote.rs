@@ -33,6 +33,7 @@ impl NetVote<TypeConfig> for MemberClient {
             biased;
             () = round.abandon.cancelled() => Err(unreachable(self.id(), &Status::cancelled("the round of pre-votes has ended"))),
             response = self.poll_pre_vote(rpc, &round) => {
+                // Record a grant in the round, besides returning it to openraft.
                 lock(&round.granted).extend(response.vote_granted.then_some(self.id()));
                 Ok(response)
             }
@@ -41,24 +42,26 @@ impl NetVote<TypeConfig> for MemberClient {
 }
 
 impl MemberClient {
-    /// Asks for a pre-vote until the voter grants it, or has already reached the proposed term.
+    /// Asks for a pre-vote until the voter grants it, or has already reached the proposed term. Any other refusal, and a failed call, are
+    /// retried without limit.
     async fn poll_pre_vote(&self, mut rpc: VoteRequest<TypeConfig>, round: &PreVotes) -> VoteResponse<TypeConfig> {
         let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
         loop {
             match self.request_vote(&rpc, true).await {
-                // The voter has already reached the proposed term, so this candidate must adopt the voter's term. openraft adopts a term
-                // only from a refusal. But a voter of release 0.1.2 or earlier grants the pre-vote despite its term. So always report a
-                // refusal.
+                // This candidate must adopt the voter's term, and openraft adopts a term only from a refusal. So report a refusal, even if
+                // the pre-vote was granted, as it is by a voter of release 0.1.2 or earlier.
                 Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
                     return VoteResponse { vote_granted: false, ..response };
                 }
                 Ok(response) if response.vote_granted => return response,
                 _ => sleep(backoff.next_delay()).await,
             }
+            // The candidate's log may have grown meanwhile, if it still receives a leader's appends.
             rpc.last_log_id = *lock(&round.last);
         }
     }
 
+    /// Sends one request: for a pre-vote if `ask_only` is set, and otherwise for a vote.
     async fn request_vote(&self, rpc: &VoteRequest<TypeConfig>, ask_only: bool) -> Result<VoteResponse<TypeConfig>, Status> {
         let request = peer::VoteRequest {
             vote: Some(vote_to_proto(&rpc.vote)),
@@ -66,6 +69,7 @@ impl MemberClient {
             transfer: rpc.leadership_transfer_from.is_some(),
             ask_only,
         };
+        // The simulation can plant a bug here: a timeout that is too short for a slow reply.
         let drops_late = environment::has_planted_bug(Fault::LateRepliesDropped);
         let response = self.call(request, if drops_late { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }).await?;
         Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))

@@ -8,6 +8,9 @@
 //! Options, key files and claims match etcd's: a token from an etcd with the same keys is valid here, and vice versa. Signatures ([`key`])
 //! use the crate `ring`, or `p521` for ES512. Both come with the feature `tls`, so JWT requires that feature.
 //!
+//! A verified token is cached until it expires, because every request carries a token. A cache lookup takes microseconds, whereas a
+//! signature check can take milliseconds.
+//!
 //! # Invariants
 //! - Only the configured signing method is accepted. This excludes `none`, and an HMAC that uses the public key as its secret.
 //! - Only the method name is read from a token before its signature has been verified.
@@ -15,8 +18,6 @@
 //!
 //! # Caveats
 //! - A token without `exp`, which another program may issue, never expires, as in etcd.
-//! - A verified token is cached until it expires, because every request carries a token. A cache lookup takes microseconds, whereas a
-//!   signature check can take milliseconds.
 
 use std::fmt::{Debug, Formatter};
 use std::time::{Duration, SystemTime};
@@ -106,6 +107,7 @@ impl JwtTokens {
 
     /// The claims of a valid, unexpired token. Verifying the signature can take milliseconds.
     pub fn verify(&self, token: &str, now: SystemTime) -> Option<Claims> {
+        // `Err` is a cache miss: check the token, and cache the result.
         let digest = match self.remembered(token, now) {
             Ok(claims) => return claims,
             Err(Unverified(digest)) => digest,
@@ -118,7 +120,7 @@ impl JwtTokens {
         claims
     }
 
-    /// Returns the result of [`verify`](Self::verify) if it is known without checking the signature.
+    /// Returns the result of [`verify`](Self::verify) if it is known without checking the signature. `Ok(None)` is a rejected token.
     ///
     /// # Errors
     /// [`Unverified`], if the signature has to be checked.
@@ -126,6 +128,7 @@ impl JwtTokens {
         if token.len() > TOKEN_BYTES_MAX {
             return Ok(None);
         }
+        // This digest is the key in both caches.
         let digest = self.verified.digest(&[token.as_bytes()]);
         match self.verified.get(&digest, now) {
             Some(claims) => Ok(Some(claims)),
@@ -134,6 +137,7 @@ impl JwtTokens {
         }
     }
 
+    /// As [`verify`](Self::verify), without the caches.
     fn read(&self, token: &str, now: SystemTime) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;

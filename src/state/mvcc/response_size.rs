@@ -54,7 +54,8 @@ pub(crate) fn txn_pairs(txn: &TxnRequest) -> usize {
 /// the first keys, even if a sort would select others.
 ///
 /// # Errors
-/// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. Another call starts over.
+/// Fails if a record cannot be read. Also fails once `allowance` is used up, so that other reads get to run; the next call then measures
+/// from the beginning.
 pub(crate) fn result_bytes(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance) -> Result<usize> {
     // Bound the work: stop after measuring two maximal responses in total, however many branches are nested.
     measure(txn, store, allowance, &mut (2 * ANSWER_BYTES_MAX))
@@ -67,8 +68,8 @@ fn measure(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance, bytes_le
             if let Request::RequestTxn(nested) = op {
                 bytes += measure(nested, store, allowance, bytes_left)?;
             }
-            // Skip an operation that returns no pairs. Also skip a read whose revision cannot be pinned: if its branch is taken, the Txn is
-            // refused.
+            // The pin protects the read's revision from compaction. Skip an operation that returns no pairs. Also skip a read of a
+            // compacted or future revision, which cannot be pinned: if its branch is taken, the Txn is refused.
             let Some((read, pin)) = read_of(op).and_then(|read| store.pin(read.revision).ok().map(|pin| (read, pin))) else { continue };
             let mut walk = RangeWalk::new(&read, pin.store(), pin.at());
             while bytes < ANSWER_BYTES_MAX
@@ -84,8 +85,9 @@ fn measure(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance, bytes_le
     Ok(branch(&txn.success)?.max(branch(&txn.failure)?))
 }
 
-/// Whether a read of the Txn filters by revisions, so that [`result_bytes`] may be far too high.
+/// Whether a read in any branch of the Txn filters by revisions. [`result_bytes`] ignores such filters, so it may then be far too high.
 pub(crate) fn has_filter(txn: &TxnRequest) -> bool {
+    // Each filtered read costs 1, so the cost is 0 only if no branch has one.
     costlier_branch(txn, &|op| usize::from(matches!(op, Request::RequestRange(read) if has_revision_filter(read)))) > 0
 }
 

@@ -14,8 +14,8 @@
 //!   or already in place.
 //!
 //! # Caveats
-//! - `finish_interrupted` notices old parts only if one of them has the name of a staged part. If no name matches, and the crash came
-//!   before the first rename, the old optional parts stay: they look like new parts that have already arrived.
+//! - `finish_interrupted` notices old parts only if one of them has the name of a staged part. So if the directory held only optional parts
+//!   with other names, and the crash came before the first rename, those parts stay: they look like new parts that have already arrived.
 
 use std::fs;
 use std::io;
@@ -118,7 +118,8 @@ impl Parts {
     /// Moves the `old` parts aside, and the `new` ones into place. Each list begins with the marker, if it contains the marker. The marker
     /// must leave first and arrive last, so `new` is moved in reverse order.
     fn swap(&self, dir: &Path, mut old: Vec<&'static str>, new: &[&'static str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
-        // The parts that are in the way of a new one leave last, because they show `finish_interrupted` that old parts remain.
+        // The marker leaves first. The parts that share their name with a new one leave last, because they show `finish_interrupted` that
+        // old parts remain.
         old.sort_by_key(|part| (*part != self.marker, new.contains(part)));
 
         // `aside` is a new subdirectory for the old parts: `old-<time>`, the second of the free names.

@@ -1,6 +1,8 @@
-//! Keeps sled's memory use small. sled splits its page cache into 256 shards, and a shard evicts nothing until it has seen 64 accesses, so
-//! large pages pile up. The [`CacheTrimmer`] forces evictions, or *trims* the cache, by reading tiny pages of its own. Similarly,
-//! [`free_replaced_pages`] forces sled's garbage collector to run.
+//! Keeps sled's memory use small.
+//!
+//! sled splits its page cache into 256 shards, and a shard evicts nothing until it has seen 64 accesses, so large pages pile up. The
+//! [`CacheTrimmer`] supplies those accesses by reading the tiny pages of a tree of its own. That forces evictions, or *trims* the cache.
+//! Similarly, [`free_replaced_pages`] forces sled's garbage collector to run.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -41,9 +43,9 @@ pub(super) fn free_replaced_pages(bytes: usize) {
 
 /// Makes sled evict pages at the rate at which pages are touched.
 ///
-/// Each shard of sled's cache evicts pages once 64 accesses have queued up in it. So each time a fixed fraction of the window has been
-/// touched, the trimmer reads the next page of a dedicated tree often enough to trigger an eviction. After a whole window, every shard has
-/// been processed, and the single page that each shard keeps is a tiny page instead of a large one.
+/// Each time a fixed fraction of the window has been touched, the trimmer reads the next page of its tree often enough to make that page's
+/// shard evict. After a whole window, every shard has been trimmed. A shard always keeps one page, which is then a tiny page instead of a
+/// large one.
 pub(super) struct CacheTrimmer {
     tree: Tree,
     /// Estimated bytes of pages touched so far.

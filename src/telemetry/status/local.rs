@@ -56,8 +56,10 @@ pub(crate) struct LocalHealth {
     pub is_shedding: bool,
 }
 
-/// The state (the index of keys, and the leases) takes too much memory. Either it leaves too little of `memory-limit` for clients, or it is
-/// near the *bound* at which writes stop, which is derived from `memory-ceiling`. Low memory fails no check.
+/// A warning that the state (the index of keys, and the leases) takes too much memory. It fails no check.
+///
+/// Either the state leaves too little of `memory-limit` for clients, or its size is near the *bound* at which writes stop. The bound is
+/// derived from `memory-ceiling`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LowMemory {
     pub state_bytes: u64,
@@ -103,7 +105,7 @@ pub(crate) enum Obstacle<'a> {
     Stopped,
     Quarantined,
     Inconsistent,
-    /// A [`Divergence`] stops the writes. Holds its reason.
+    /// The cluster has diverged from another, and refuses writes for that reason. Holds the reason of the [`Divergence`].
     Fenced(&'a str),
     /// An alarm is raised. Holds the `AlarmType`, which may be unknown.
     Alarm(i32),

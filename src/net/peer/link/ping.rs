@@ -1,10 +1,11 @@
-//! The pings of a link that has no streams, and uses unary calls instead. Each ping is a `Members` call. Its response has the member's
-//! [`Condition`], which is its own view of its fitness to lead. The pings on streams carry the same, so decisions about leadership work
-//! alike on both kinds of link.
+//! Pings the *peer*, the member at the other end of a link, while the link uses unary calls instead of streams.
+//!
+//! Each ping is a `Members` call. Its response has the peer's [`Condition`]: the peer's own view of its fitness to lead. The pings on
+//! streams carry a condition too, so decisions about leadership work alike on both kinds of link.
 //!
 //! # Caveats
-//! - A member of an earlier release sends no condition. It counts as fit, but leadership is handed to it only if the current leader must
-//!   not lead at all.
+//! - A peer of an earlier release sends no condition. It counts as fit, but leadership is handed to it only if the current leader must not
+//!   lead at all.
 //! - A change of the condition arrives with the next ping, whereas a stream carries it at once.
 
 use std::sync::Arc;
@@ -22,16 +23,17 @@ use crate::util::sync::lock;
 /// The timeout of a ping, in ping intervals.
 const TIMEOUT_INTERVALS: u32 = 4;
 
-/// If the member has made no call for this many ping intervals, it is assumed to be unable to reach this member. The limit allows for one
-/// ping that has timed out.
+/// If no call has come from the peer for this many ping intervals, the peer is assumed to be unable to reach this member. The limit allows
+/// for one ping that has timed out.
 const ONE_WAY_INTERVALS: u32 = 2 * TIMEOUT_INTERVALS;
 
 /// A call of at least this size may delay the pings on a link that is otherwise good.
 pub(super) const LARGE_CALL_BYTES: usize = 32 << 10;
 
 impl Link {
-    /// Pings the member whenever the link has no streams.
+    /// Pings the peer whenever the link has no streams.
     pub(super) async fn keep_pinging(self: &Arc<Self>) {
+        // Wait until the transport has started, which cancels this token.
         self.local.started.cancelled().await;
         let mut changed = self.changed.subscribe();
         loop {
@@ -56,8 +58,8 @@ impl Link {
             return;
         }
 
-        // A ping that fails or is slow around a large call does not count against the link. Otherwise the leader would hand over its
-        // leadership in the middle of each snapshot.
+        // The link is busy if a large call has succeeded during the ping, or at most `limit` before it. A failed or slow ping then does not
+        // count against the link. Otherwise the leader would hand over its leadership in the middle of each snapshot.
         let is_busy = state.large_call.is_some_and(|finished| finished + limit >= began);
         state.has_missed_ping = response.is_err() && !is_busy;
         if let Ok(response) = response {
@@ -74,12 +76,12 @@ impl Link {
     pub fn is_interrupted(&self) -> bool {
         let state = lock(&self.state);
         let limit = ONE_WAY_INTERVALS * self.local.ping_interval;
-        // A member that sends no condition is of an earlier release, which sends no regular pings either, so its silence means nothing.
+        // A peer that sends no condition is of an earlier release, which sends no regular pings either, so its silence means nothing.
         let is_one_way = state.condition.is_some() && state.called.is_some_and(|called| called.elapsed() >= limit);
         state.is_unary() && (state.has_missed_ping || is_one_way)
     }
 
-    /// Records a unary call from the member.
+    /// Records a unary call from the peer.
     pub fn record_call(&self) {
         lock(&self.state).called = Some(Instant::now());
     }

@@ -19,7 +19,7 @@ use crate::state::mvcc::tree::Bound;
 use crate::state::mvcc::{STEP_KEYS, Store};
 use crate::storage::Revision;
 
-/// The maximum number of revisions in a list (16 MiB). Beyond it, the later half is left to the next list.
+/// The maximum number of revisions in a list (16 MiB). A list that would grow larger leaves its later half to the next list.
 const KEPT_MAX: usize = if cfg!(any(test, fuzzing)) { 8 } else { 1 << 20 };
 
 /// The kept revisions within a window of the history.
@@ -52,7 +52,8 @@ impl KeptRevisions {
         self.revisions.binary_search(&revision).is_ok()
     }
 
-    /// Adds the revision that `kept` returns for each of the next [`STEP_KEYS`] keys. Returns the number of keys visited.
+    /// Visits the next [`STEP_KEYS`] keys, and adds their kept revisions that lie in the window. `kept` returns a key's kept revision, if
+    /// it has one. Returns the number of keys visited.
     pub fn collect_step(&mut self, store: &Store, kept: impl Fn(&KeyIndex) -> Option<Revision>) -> usize {
         let Some(from) = self.cursor.take() else { return 0 };
         // If this step could overfill the list, keep only the earlier half, and end the window there.
