@@ -46,14 +46,14 @@
 //! | `compat` | the deprecated names of release 0.1.0 |
 //!
 //! # Invariants
-//! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides them, and [`membership`] changes the role. A
-//!   [supervised](Node::supervise) node applies such a change by itself; a node started with [`Node::start`] changes its role at its next
+//! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides both, and [`membership`] may change the role
+//!   later. A [supervised](Node::supervise) node takes up its new role by itself; a node started with [`Node::start`] does so at its next
 //!   start.
 //! - A restart with data needs no network. A node that an operator has removed remembers that, and refuses to start.
 //! - [`Node::start`] waits for other nodes no longer than the configured time, and can be retried; after an error nothing is left running
-//!   or open. The time for the node's own work, such as reading its data, is not limited. Everything runs on the node's own threads: the
-//!   host's runtime is neither used nor blocked, and the process is never terminated. DNS lookups do not block anything either, but a
-//!   lookup's thread may exit shortly after the node has stopped.
+//!   or open. The time for the node's own work, such as reading its data, is not limited.
+//! - Everything runs on the node's own threads: the node neither uses nor blocks the host's runtime, and never terminates the process. DNS
+//!   lookups do not block anything either, but a lookup's thread may exit shortly after the node has stopped.
 //!
 //! # Operation
 //! The leader makes backups on a schedule, and any node can make one on request; see [`Node::back_up`]. [`restore()`] creates a new cluster
@@ -68,8 +68,8 @@
 //!
 //! # TLS
 //! Certificates come either from files or, if a token is set, from the cluster's own CA, which issues and renews them. Either way, every
-//! port requires a client certificate. Plain text must be allowed explicitly, except on loopback (`security`). An external etcd has
-//! certificates and users of its own.
+//! port requires a client certificate. Plain text must be allowed explicitly, except on loopback (`security`). If the nodes use an external
+//! etcd as their [`Backend`], that etcd has certificates and users of its own.
 //!
 //! # Caveats
 //! - A running cluster can move from plain text to its own CA, but not to or from certificate files.

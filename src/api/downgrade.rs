@@ -1,8 +1,9 @@
 //! Maintenance.Downgrade: prepares the cluster for members of the previous release.
 //!
 //! In etcd, members of two releases can run together while a downgrade is enabled. That setting is cluster-wide, so it is stored in the
-//! log, as a cluster version lower than the members' version. In quorate, a downgrade only shows in the Status call, and sets the storage
-//! version in snapshots for etcd's clients. No data is converted, because no quorate release corresponds to etcd 3.6.
+//! log, as a cluster version lower than the members' version. quorate stores it in the same way, but it has only two effects: it shows in
+//! the Status call, and it sets the storage version in snapshots for etcd's clients. No data is converted, because no quorate release
+//! corresponds to etcd 3.6. quorate reports itself as etcd 3.7, so 3.6 is the only valid target:
 //!
 //! ```text
 //! validate 3.6    returns 3.7 if the downgrade could be enabled
@@ -74,6 +75,7 @@ fn enabled_target(own: Option<Version>, cluster: &[u8]) -> DowngradeInfo {
     }
 }
 
+/// Returns `target` if it is the minor version just before `own`, and no downgrade is enabled yet.
 fn check_target(own: Version, target: Version, is_enabled: bool) -> Result<Version, ApplyError> {
     if target != (own.0, own.1 - 1) {
         return Err(ApplyError::InvalidDowngradeTargetVersion);

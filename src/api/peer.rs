@@ -92,7 +92,7 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
         let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
             .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)));
-        // `admit` returns `None` to suppress the line, and otherwise the number of lines that were suppressed since the last one.
+        // `log.admit` returns `None` to suppress the log line, and otherwise the number of lines suppressed since the last one.
         if let Err(status) = &checked
             && let Some(unreported) = log.admit()
         {
@@ -139,9 +139,9 @@ fn record_call(member: &Member, headers: &HeaderMap) -> Option<u64> {
 /// Serves a member's streams. The member owns the transport, which in turn owns this handler, so the reference to the member is weak.
 pub(crate) struct StreamHandler {
     member: Weak<Member>,
-    /// Rate limiters for the log: `refusing` for the calls that this member refuses, and `refused` for its own calls that peers refuse.
-    /// Both kinds of refusal recur on every connection attempt.
+    /// Limits the log lines about calls that this member refuses. A refusal recurs on every connection attempt.
     refusing: LogLimiter,
+    /// Limits the log lines about this member's own calls that peers refuse.
     refused: LogLimiter,
 }
 

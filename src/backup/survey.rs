@@ -1,7 +1,7 @@
 //! Decides whether members that have no data may restore their cluster from its backup store, without an operator.
 //!
 //! The caller polls a [`StoreSurvey`], which takes three steps:
-//! 1. It reads the store's *ends*: the backups, and the end of each shipped log.
+//! 1. It reads the store's *ends*: the list of its backups, and the position at which each shipped log ends.
 //! 2. It derives a [`Finding`] from the [timelines](crate::raft::timeline) in those ends.
 //! 3. It withholds a finding to restore or to bootstrap until the store has been [unchanged](super::watch) for the *quiet time*. The
 //!    cluster may still be running elsewhere, and its leader then keeps rewriting an object in the store, the *heartbeat*.
@@ -37,14 +37,15 @@ use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
 
-/// While the survey waits, it reads the store at most this many times per quiet time, however often it is polled.
+/// While the survey waits, it reads the store at most this many times per quiet time (one *observation*), however often it is polled.
 const READS_PER_OBSERVATION: u32 = 9;
 
 /// A state that can be restored from a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RestorePoint {
-    /// The path or URL of the backup to start from, and its name in the store.
+    /// The path or URL of the backup to start from.
     pub base: PathBuf,
+    /// That backup's name in the store.
     pub name: String,
     pub cluster_id: u64,
     /// 0 if the timeline has no id.
@@ -99,6 +100,7 @@ impl RestorePoint {
 /// The action that a store calls for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
+    /// The store holds nothing, so an empty cluster may be bootstrapped.
     Empty,
     Restore(RestorePoint),
     /// The reason, with the remedy if it needs an operator.
@@ -140,7 +142,8 @@ impl StoreSurvey {
         })
     }
 
-    /// Reads the store again, if that is due, and waits for as long as it makes progress.
+    /// Reads the store, and returns the finding. The read may take any time, provided that it makes progress. If no read is due yet,
+    /// repeats the last reason to wait instead.
     pub async fn poll(&mut self) -> Finding {
         if let Some((reason, _)) = self.waiting.as_ref().filter(|(_, until)| Instant::now() < *until) {
             return Finding::Wait(reason.clone());
@@ -172,8 +175,8 @@ impl StoreSurvey {
 
     /// Withholds a finding until the store has been quiet for long enough.
     fn observe(&mut self, ends: Catalog, finding: Finding, read_time: Duration) -> Finding {
-        // A timeline's *watermark* is its last index and its heartbeat. `record` returns a cluster's id if a watermark has moved, unless
-        // this is the first move, which may be the last upload of a cluster that has stopped.
+        // A timeline's *watermark* is its last index and its heartbeat. `record` returns a cluster's id if a watermark has moved. It
+        // ignores the first move that it sees, which may be the last upload of a cluster that has stopped.
         let watermarks = ends.watermarks();
         self.seen_running = self.watch.record(&watermarks).unwrap_or(self.seen_running);
         if self.last.as_ref().is_some_and(|(earlier, _)| *earlier == ends) {

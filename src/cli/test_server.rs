@@ -65,8 +65,8 @@ pub(super) fn command() -> Command {
         .arg(Arg::new("MEMBER_FLAGS").help(help).num_args(0..).last(true))
 }
 
-/// Parses the command's flags, and the member's flags after `--`. Environment variables do not apply. If the member's flags ask for the
-/// help or the version, the result prints that instead of running a server.
+/// Parses the command's flags, and the member's flags after `--`. Environment variables do not apply. With `--print-helper`, or if the
+/// member's flags ask for the help or the version, the result prints that text instead of running a server.
 pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
     let mut command = TestServerCommand { members: 1, ..TestServerCommand::default() };
     apply(matches, FLAGS, &mut command)?;
@@ -96,8 +96,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
         command.addresses =
             addresses.ok_or_else(|| Error::Config(format!("--port is {first}, which leaves too few ports for the members")))?;
     }
-    // Ignore the default of --listen-client-urls, unless it was given explicitly. A value that differs from the default although the flag
-    // is absent comes from --config-file.
+    // Use --listen-client-urls only if the user has set it: as a flag, or in --config-file, which shows as a value other than the default.
     if named.contains(&"listen-client-urls") || run.config.listen_client_urls != Config::default().listen_client_urls {
         command.listen_at(&run.config.listen_client_urls);
     }

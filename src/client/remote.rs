@@ -11,9 +11,10 @@
 //! # Rules
 //! - A write is retried only if the first attempt certainly was not executed, so the client never executes a write twice. That is certain
 //!   if the attempt was never sent, or if a learner or a member without a leader rejected it up front (see `failure.rs`).
-//! - Another cluster or another service may have taken over the address of a lost member. The endpoint of such a *stranger* counts as
-//!   failed (`strangers.rs`).
-//! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
+//! - Another cluster or another service may have taken over the address of a lost member. The client treats such a *stranger* as a member
+//!   that is down (`strangers.rs`).
+//! - A read is retried until it gets the cluster's answer, which may be an error, or times out. A single member gets at most half of the
+//!   request timeout.
 //! - A response that is still arriving does not time out, however large it is (`activity.rs`).
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
 //! - The URL of an endpoint determines whether TLS is used (`src/net/channel.rs`). If a user is configured, calls carry a token
@@ -208,7 +209,8 @@ impl RemoteBackend {
     /// Waits until an endpoint is known. A forwarded call does not wait, because its caller has retries of its own.
     ///
     /// # Errors
-    /// `Unavailable` at the `deadline`, which a call's first wait sets from the request timeout; `Stopped`.
+    /// `Unavailable` at the `deadline`; `Stopped`. If `deadline` is `None`, it is set from the request timeout, so that later waits for the
+    /// same call share it.
     pub async fn wait_for_endpoints(&self, deadline: &mut Option<Instant>) -> Result<()> {
         if self.forwarded.is_some() {
             return Ok(());
@@ -310,8 +312,8 @@ impl RemoteBackend {
         let mut last_error = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            // The outer result is that of the timeout, and the inner one that of connecting. An arm that yields `err` leads to the pause
-            // below.
+            // The outer result is that of the timeout, and the inner one that of connecting. The `?` after `attempt` returns a final error,
+            // so its `Err` arm gets only errors that allow a retry. An arm that yields `err` leads to the pause below.
             let err = match self.timers.timeout(Some(left), self.connection()).await {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
@@ -500,7 +502,8 @@ impl RemoteBackend {
         let mut response = self.call(kind, request.clone(), send).await?;
 
         // A header with a lower revision than an earlier one would look like a restore. But etcd's leasing proxy also sends such a header
-        // when it answers the read of a single key from its cache. That proxy forwards every range, so read the key again as a range.
+        // when it answers the read of a single key from its cache. That proxy never caches a read with a `range_end`, so repeat the read
+        // with a range that holds only this key.
         let header = response.header.unwrap_or_default();
         // The header is compared with both earlier revisions: `highest`, and that of the baseline (`is_ahead_of`).
         if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 pub struct ProxyConfig {
     /// The client URLs of the cluster.
     pub endpoints: Vec<Url>,
-    /// A domain whose SRV records list the endpoints. They are used if the domain has any such records.
+    /// A domain whose SRV records list the endpoints. If any record is accepted, the accepted records replace `endpoints`.
     pub discovery_srv: String,
     /// A suffix for the service names of those records.
     pub discovery_srv_name: String,
@@ -19,7 +19,7 @@ pub struct ProxyConfig {
     pub insecure_discovery: bool,
     /// How often to discover further endpoints from the member list; zero disables this.
     pub auto_sync_interval: Duration,
-    /// The files for `https` endpoints. The certificate must have no common name.
+    /// The files for `https` endpoints. The certificate must have no common name, which a server would take as a user name.
     pub tls: TlsFiles,
     /// Whether the endpoints' certificates are accepted without verification.
     pub insecure_skip_tls_verify: bool,

@@ -81,7 +81,8 @@ impl EtcdMembers {
     }
 
     /// The ids about which this list and Raft's configuration disagree; etcd stores the two separately. `base` is Raft's configuration at a
-    /// snapshot, `changes` were proposed since then, and `configured` is Raft's configuration according to the database.
+    /// snapshot, and `changes` were proposed since then. `configured` has the ids in the copy of Raft's configuration that the database
+    /// holds.
     ///
     /// It is unknown which of the changes etcd accepted, so only two certain cases count:
     /// - A member of this list is *surplus* if Raft cannot have it: it is not in `base`, and no change adds it.
@@ -116,7 +117,7 @@ impl EtcdMembers {
         self.learners.retain(|id| !configuration["voters"].as_array().is_some_and(|voters| voters.contains(&Value::from(*id))));
     }
 
-    /// Applies a change. Returns `false` if etcd rejects it.
+    /// Applies a change, unless etcd would reject it. Returns whether it was applied.
     pub(super) fn change(&mut self, change: &ConfChange, max_learners: usize) -> bool {
         let id = change.member_id;
         let json = serde_json::from_slice(&change.context).unwrap_or(Value::Null);
@@ -160,8 +161,8 @@ impl EtcdMembers {
         Membership::new(vec![self.voters()], self.members.clone()).map_err(Error::failed)
     }
 
-    /// Returns the ids of removed members, and the *attributes* (name and client URLs) that each member publishes when it first starts.
-    /// quorate does not let a member that has attributes rejoin with an empty data directory.
+    /// Returns the ids of removed members, and the *attributes* (name and client URLs) of the members that have started at least once, and
+    /// so have published them. quorate does not let a member that has attributes rejoin with an empty data directory.
     pub(super) fn published(&self) -> Members {
         let started = self.members.iter().filter(|(_, member)| !member.client_urls.is_empty());
         let attributes = started.map(|(&id, member)| {

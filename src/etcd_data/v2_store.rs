@@ -1,5 +1,5 @@
 //! etcd's v2 store: a tree in memory, which etcd saves in `.snap` files and brings up to date from its WAL. This module rebuilds the store
-//! for a conversion, and [encodes](encode) one for an export.
+//! when etcd's data directory is converted to quorate's, and [encodes](encode) one for an export to etcd.
 //!
 //! ```text
 //! /0/members/<id>/raftAttributes   {"peerURLs":[...],"isLearner":true}
@@ -8,8 +8,8 @@
 //! /1/...                           the keys of the v2 API
 //! ```
 //!
-//! Up to 3.5, etcd takes its member list from this store. The copy in its database may still have the members from before a restore
-//! (etcd#20967), and may lack updates and promotions.
+//! Up to 3.5, etcd takes its member list from this store. etcd's database has a second member list, which may still have the members from
+//! before a restore (etcd#20967), and may lack updates and promotions.
 //!
 //! quorate has no v2 API, so a directory with v2 keys is refused. This module therefore needs to know only which keys exist: it tracks
 //! their paths and expiry times, but not their values, and cannot evaluate the conditions of compare-and-swap and compare-and-delete
@@ -44,7 +44,7 @@ const SNAP_BYTES_MAX: u64 = 16 << 20;
 #[derive(Default)]
 pub(super) struct V2Store {
     pub members: EtcdMembers,
-    /// The path of each key, and its expiry in nanoseconds since the Unix epoch.
+    /// The path of each key, and its expiry in nanoseconds since the Unix epoch; `None` if no expiry is known.
     keys: BTreeMap<String, Option<i64>>,
 }
 

@@ -19,7 +19,7 @@ use crate::util::sync::lock;
 
 pub(super) struct LostEntries {
     ctx: Arc<MemberContext>,
-    /// The entry that the log has to reach.
+    /// The last lost entry, which the log has to reach again; `None` if no loss is recorded.
     required: Mutex<Option<LogId>>,
     /// Held while the file that records the loss is being updated.
     file: tokio::sync::Mutex<()>,
@@ -31,7 +31,7 @@ impl LostEntries {
         LostEntries { ctx, required: Mutex::new(required), file: tokio::sync::Mutex::default() }
     }
 
-    /// Whether a log that ends at `last` lacks acknowledged entries.
+    /// Whether a log that ends at `last` (`None` if it is empty) lacks acknowledged entries. Always false if no loss is recorded.
     pub fn is_missing(&self, last: Option<LogId>) -> bool {
         *lock(&self.required) > last
     }

@@ -1,5 +1,7 @@
-//! Runtime settings through which an embedded node, or the binary, controls its member. The same struct holds warnings for the status page,
-//! and two requests of the backup task: for a [`StoreCheck`], and for a [`LastRead`] of the log at shutdown.
+//! The state that a member shares with the embedded node, or the binary, that runs it:
+//! - settings that control the member at runtime;
+//! - warnings for the status page;
+//! - two requests of the backup task: for a [`StoreCheck`], and for a [`LastRead`] of the log at shutdown.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -66,7 +68,7 @@ impl NodeControls {
         self.avoids_leading.load(Ordering::Relaxed)
     }
 
-    /// Keeps the client port closed to requests, and fails the readiness checks with this reason. `None` opens it.
+    /// Keeps the client port closed to requests, and fails the readiness checks with this reason. `None` opens the port.
     pub fn set_startup_delay(&self, reason: Option<&str>) {
         *lock(&self.startup_delay) = reason.map(str::to_owned);
     }
@@ -111,8 +113,8 @@ impl NodeControls {
         *lock(&self.store_check) == StoreCheck::Pending
     }
 
-    /// Marks the store check as done. The arbiter also calls this once when it attaches to the member: only leaving `NoArbiter` enables
-    /// requests.
+    /// Marks the store check as done. The arbiter also calls this once when it attaches to the member, to end the state `NoArbiter`, in
+    /// which requests are ignored.
     pub fn complete_store_check(&self) {
         *lock(&self.store_check) = StoreCheck::Idle;
     }
@@ -163,6 +165,7 @@ impl NodeControls {
         }
     }
 
+    /// Fails if a divergence has stopped the cluster's writes.
     pub(super) fn check_not_diverged(&self) -> Result<()> {
         // Test the flag first, to avoid the lock. The divergence may have changed since, so test its `stops_writes` again.
         if self.is_fenced()
@@ -173,6 +176,7 @@ impl NodeControls {
         Ok(())
     }
 
+    /// Fails if a divergence has stopped the cluster's writes, or the member was set to read-only.
     pub(super) fn check_writable(&self) -> Result<()> {
         self.check_not_diverged()?;
         if !self.is_read_only.load(Ordering::Acquire) {

@@ -1,8 +1,8 @@
-//! Replaces a state that is found damaged at startup: fetches a snapshot from another member, and *sets the old state aside* by renaming
-//! its directory.
+//! Replaces a state that is found damaged at startup, from the member's own log or from another member's snapshot. The old state is *set
+//! aside* by renaming its directory.
 //!
-//! The state is the result of applying the log. If it is lost or damaged, a single member can only refuse to start, because its log does
-//! not go back far enough. A member with peers can get a state from a peer:
+//! The state is the result of applying the log. If it is lost or damaged, a member without peers can only refuse to start, because its log
+//! does not go back far enough. A member with peers rebuilds the state in one of two ways:
 //!
 //! ```text
 //! log starts at entry 1      state -> state.damaged-1; Raft starts on an empty state, and reapplies the committed entries
@@ -15,7 +15,7 @@
 //! # Why this is safe
 //! Raft must never forget the vote or the log, and neither is touched. Raft does not run until the state is complete, so to its peers the
 //! member appears to be down: it does not vote, stand for election or acknowledge entries. It then starts like any member that was down for
-//! a while: with its vote, its log from some entry on, and a state that includes at least that entry. A snapshot holds only committed
+//! a while: with its vote, its log, and a state that covers all entries that were purged from that log. A snapshot holds only committed
 //! entries, so the log's entries up to the snapshot's index are either in the snapshot or were never committed (and are removed if they
 //! differ).
 //!
@@ -118,8 +118,10 @@ pub(super) struct Cancellation<'a> {
 /// before this start.
 ///
 /// # Errors
-/// Returns `err` itself if replacing the state cannot help, because something else is damaged or the member has no peers. `Removed`;
-/// `Unavailable` or `Stopped` if startup was cancelled.
+/// - The error in `err`, with any remedy added, if something else is damaged or the member has no peers.
+/// - `Corrupt` if the log is empty too.
+/// - `Removed` if the cluster has removed this member.
+/// - `Unavailable` or `Stopped` if startup was cancelled.
 pub(super) async fn replace_state(
     err: OpenError,
     had_state: bool,
@@ -169,7 +171,8 @@ fn last_resort(config: &Config) -> String {
     format!("restore a backup, or save the intact data with `quorate inspect --data-dir {} --save FILE --salvage`", dir.display())
 }
 
-/// Sets the damaged state aside. If its directory had been deleted, there is only the empty state that this start has created.
+/// Sets the damaged state aside. Does nothing unless `had_state`: the directory then holds only the empty state that this start has
+/// created.
 fn set_aside(dir: &DataDir, had_state: bool) -> Result<()> {
     if had_state && let Some(aside) = dir.set_state_aside()? {
         tracing::warn!(aside = %aside.display(), "the damaged state was set aside; a salvage needs it back at member/state");

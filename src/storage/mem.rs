@@ -61,7 +61,7 @@ impl Fault {
     }
 }
 
-/// Counts of successful calls since the backend was opened.
+/// Counts of calls since the backend was opened. Failed gets, applies and syncs are not counted, but failed scans are.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Calls {
     pub gets: usize,
@@ -88,7 +88,7 @@ struct MemState {
     live_bytes: u64,
     /// Applied since the last sync, in order.
     unsynced: Vec<WriteBatch>,
-    /// The batch whose apply failed, if `reopen` should find it applied.
+    /// The batch whose apply failed, if `reopen` should find it applied. For a crash, it counts as the last unsynced batch.
     failed_batch: Option<WriteBatch>,
     /// The error that disables the store until `reopen`, and whether reads fail too.
     down: Option<(Error, bool)>,
@@ -99,7 +99,7 @@ struct MemState {
     capacity: Option<u64>,
     /// Bytes that were overwritten or deleted, and not yet reclaimed.
     garbage: u64,
-    /// Garbage that only a rewrite removes.
+    /// Further garbage, not included in `garbage`, that only a rewrite removes; see [`Mem::add_garbage`].
     database_garbage: u64,
     /// Bytes that the current rewrite has yet to copy.
     rewrite: Option<u64>,

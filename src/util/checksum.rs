@@ -3,7 +3,8 @@
 use crc_fast::CrcAlgorithm::Crc32Iscsi;
 use crc_fast::Digest;
 
-/// The polynomial of CRC-32C without its leading term. As in a checksum, the highest bit is the coefficient of x^0.
+/// The polynomial of CRC-32C without its leading term. Polynomials and checksums are bit-reversed: the highest bit is the coefficient of
+/// x^0.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// Entry `n` is x^(8 * 2^n) modulo the polynomial: the factor that moves a checksum past 2^n bytes.

@@ -52,8 +52,8 @@ pub(super) fn prefix(len: usize) -> Result<[u8; PREFIX], Status> {
     Ok([0, a, b, c, d])
 }
 
-/// Decompresses a message on the calling thread. Returns `None` if the output reaches [`INLINE_BYTES`] or exceeds `limit`; the caller then
-/// uses [`gunzip_large`].
+/// Decompresses a message on the calling thread. Returns `None` if the output reaches [`INLINE_BYTES`] or exceeds `limit`. The caller then
+/// uses [`gunzip_large`], which is also the one to report an oversized message.
 ///
 /// # Errors
 /// Internal if the message is corrupt.
@@ -177,7 +177,7 @@ fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// Responds with a status only.
+/// Responds with headers only. `code` is the HTTP status, and `status` the gRPC status.
 pub(super) fn refuse(mut respond: SendResponse<Bytes>, code: StatusCode, status: &Status) {
     let mut response = head();
     *response.status_mut() = code;
@@ -193,7 +193,7 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     })
 }
 
-/// The client's timeout, from `grpc-timeout`: up to eight digits and a unit.
+/// The client's timeout, from `grpc-timeout`: up to eight digits and a unit. `None` if the header is absent; an error if it is malformed.
 pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
     let malformed = |reason: &str| {

@@ -3,7 +3,8 @@
 use super::paxos::{EntryStatus, PaxosNode};
 
 /// Describes which of the listed nodes are missing, and why, for the log, the health page, and the error of a start that timed out.
-/// `errors` has the last error of each entry, and `greeted` says whether this node asks it.
+/// Both slices have one element per entry of `JOIN`: `errors` has the last error at that address, and `greeted` says whether this node
+/// sends requests to it.
 pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &[bool]) -> String {
     if let Some(conflict) = conflict(paxos) {
         return conflict;
@@ -19,6 +20,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
     let mut missing = Vec::new();
     for (at, ((entry, status), error)) in list.entries.iter().zip(paxos.standings()).zip(errors).enumerate() {
         missing.push(match status {
+            // A silent entry is not missing if no quorum needs it, or if this node does not ask it.
             EntryStatus::Silent if paxos.is_optional(at) || !greeted[at] => continue,
             EntryStatus::Own | EntryStatus::Ready(_) => {
                 ready += 1;
@@ -44,6 +46,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
         });
     }
 
+    // The message starts with the count of ready nodes. Two cases below replace that start, and the others append to it.
     let mut text = format!("{ready} of {} nodes are ready to bootstrap a cluster", paxos.needed());
     // If `JOIN` resolves to many machines, only the nodes at the first entries ask all others. Any other node cannot tell which are
     // missing, so it refers to the first entry that has not failed.
@@ -78,7 +81,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
     text
 }
 
-/// Returns the message for a conflict, in which nodes of several clusters answer at the entries of the list and no cluster is joined.
+/// Returns the message for a *conflict*: nodes of several clusters have answered, so this node joins none. `None` if there is no conflict.
 pub(super) fn conflict(paxos: &PaxosNode) -> Option<String> {
     let clusters = paxos.clusters();
     if clusters.len() < 2 {

@@ -10,9 +10,11 @@
 //! ```
 //!
 //! The state is one of:
-//! - `unbound`: the node has no cluster yet, and stores its Paxos promise and accepted proposal. If it has encountered several clusters,
-//!   `met` maps entries of JOIN to their clusters.
-//! - `bound`: the node belongs to a cluster. `as_of` is the index of a Raft entry at which `servers` was current, or 0 for the founders.
+//! - `unbound`: the node has no cluster yet, and stores its Paxos promise and accepted proposal. `list` and `join` are the id and the
+//!   entries of the JOIN list under which it accepted. If it has encountered several clusters, `met` maps entries of JOIN to their
+//!   clusters.
+//! - `bound`: the node belongs to a cluster, whose first servers were the `founders`. `as_of` is the index of a Raft entry at which
+//!   `servers` was current, or 0 if `servers` are the founders.
 //! - `enlisted`: the node is a client that was promoted to a server. In place of `role` it has `member`, its member id; `of`, the cluster's
 //!   id in Raft; and `since`, the index of a Raft entry at which it is a member.
 //! - `removed`: an operator has removed the node.
@@ -72,7 +74,7 @@ pub(super) fn encode(node: NodeId, state: &NodeState) -> String {
     seal(whole)
 }
 
-/// Returns the file's text, including a checksum that is computed over the text without the checksum field.
+/// Returns the file's text, including a checksum that is computed over the text without the checksum's own line.
 fn seal(mut whole: Map<String, Value>) -> String {
     let crc = crc32c(text(&whole).as_bytes());
     whole.insert("crc32c".into(), format!("{crc:08x}").into());

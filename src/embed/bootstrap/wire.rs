@@ -1,12 +1,12 @@
 //! The requests and responses of nodes as protobuf messages, and their authentication.
 //!
 //! Each message travels in an envelope. If there is a shared token, the envelope is [sealed](super::token). A node with a token accepts
-//! only messages sealed with that token. A response must also have a nonce that matches the request that was just sent. A node without a
-//! token accepts every message.
+//! only messages sealed with that token, and a node without a token ignores the seal. Either way, a response must repeat the nonce of its
+//! request.
 //!
-//! A message for a specific node carries that node's id. A wiped node has a new id, so a recorded message cannot be replayed against it.
-//! Only `Hello` and `Present` need no recipient id. A request that must not take effect twice carries a single-use value: a change of the
-//! membership (`Order`) has a ticket from the server's last response to `Present`, and a promotion (`Enlist`) has an index of the Raft log.
+//! Every request except `Hello` and `Present` carries its recipient's id. A wiped node has a new id, so a recorded request cannot be
+//! replayed against it. A request that must not take effect twice carries a single-use value: a change of the membership (`Order`) has a
+//! ticket from the server's last response to `Present`, and a promotion (`Enlist`) has an index of the Raft log.
 //!
 //! Each message also carries an [`Extension`], with data that is not part of Paxos, such as the sender's public key and its *report* about
 //! itself.
@@ -37,17 +37,17 @@ const VERSION: u32 = 1;
 /// limit is rejected.
 pub(crate) const SERVERS_MAX: usize = 32;
 
-/// Maximum bytes in a URL, or in a server's name. A message with a longer string is refused.
+/// Maximum bytes in a URL, or in the name of a server in the membership. A message with a longer string is refused.
 const TEXT_MAX: usize = 1024;
 
-/// Maximum bytes in a node's name. A longer name is refused, in the configuration and in a message.
+/// Maximum bytes in the name that a node gives itself. A longer name is refused, in the configuration and in a message.
 const NAME_MAX: usize = 200;
 
 /// Maximum bytes in a node's report, which the receiver keeps. A message with a larger report is refused.
 const REPORT_BYTES_MAX: usize = 4096;
 
-/// Whether a node may have this name. The founders are passed to the server as `name=url,name=url`, whose parts are trimmed. If parsing
-/// that string altered a name, no founder could start its server.
+/// Whether a node may have this name. The *founders*, a cluster's first servers, are passed to the server as `name=url,name=url`, whose
+/// parts are trimmed. If parsing that string altered a name, no founder could start its server.
 pub(crate) fn is_name(name: &str) -> bool {
     let fits = |c: char| !c.is_control() && c != ',' && c != '=';
     (1..=NAME_MAX).contains(&name.len()) && name.trim() == name && name.chars().all(fits)

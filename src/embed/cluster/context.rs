@@ -79,7 +79,7 @@ pub(in crate::embed) struct NodeContext {
     /// The nodes of clusters from which this one has diverged. They may be missing from `JOIN`, and a recovery has to find them.
     pub rivals: Roster,
     pub admin: AdminRequests,
-    /// Whether the node was drained, and so must not be a server. The flag outlives a change of role.
+    /// Whether the node was *drained*: marked as one that must not be a server. The flag outlives a change of role.
     pub is_drained: Arc<AtomicBool>,
     /// Whether this node is a client whose disk has no room for a server.
     pub is_disk_full: AtomicBool,
@@ -95,7 +95,8 @@ pub(in crate::embed) struct NodeContext {
     /// Tracks whether this node's directory may be a copy of another node's.
     pub identity: IdentityCheck,
     pub reachability: Reachability,
-    /// The older clusters without a quorum that block this cluster's writes for as long as their servers are heard from.
+    /// The older clusters without a quorum that block this cluster's writes for as long as their servers are heard from. Such a temporary
+    /// block is a *claim*; it is unrelated to the claim of a successor.
     pub claims: Claims,
     pub recovery: RecoveryState,
     /// The number of servers that `KV_SERVERS` asks for; it holds `None` for `auto`.
@@ -212,7 +213,8 @@ impl NodeContext {
 
     // ---- The other nodes
 
-    /// The peer URLs of the entries of `JOIN`, and of the DNS records of its pools.
+    /// The peer URLs of the entries of `JOIN`, and of the DNS records of those entries that stand for many machines. A client gets at most
+    /// [`CLIENT_RECORDS`] of the records.
     pub fn join_urls(&self) -> Vec<String> {
         let mut records = self.driver.records.borrow().of_pools(&self.join);
         if self.role() == Role::Client {
@@ -245,8 +247,8 @@ impl NodeContext {
         self.non_members().into_iter().filter(|contact| contact.is_recent() && contact.report.member == 0).collect()
     }
 
-    /// The nodes that are neither members nor removed, whether or not they are up. A former server may not have reported as a client yet.
-    /// It is included only if it was heard from recently, and no other node has since appeared at its address.
+    /// The nodes that are neither members nor removed. Clients are included whether or not they are up. A former server that has not yet
+    /// reported as a client is included only if it was heard from recently, and no other node has since appeared at its address.
     pub fn non_members(&self) -> Vec<Contact> {
         let members = self.member_nodes();
         let all = self.roster.select(|_| true);
@@ -298,8 +300,8 @@ impl NodeContext {
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
-        // `abandoned` is the reason that a restored cluster will never serve, and is empty for any other cluster. Hide the origin of an
-        // abandoned cluster, or nodes of releases up to 0.1.4 would join that cluster.
+        // `abandoned` is the reason that a restored cluster will never serve, and is empty for any other cluster. Hide the `origin` of an
+        // abandoned cluster, which describes its creation, or nodes of releases up to 0.1.4 would join that cluster.
         let profile = self.profile();
         if !profile.abandoned.is_empty() {
             origin = None;
@@ -396,8 +398,8 @@ impl NodeContext {
         self.older_cluster_reason().or_else(|| Some(self.profile().divergence()?.refusal()?.to_owned()))
     }
 
-    /// Whether puts are refused because too many servers' disks are full. That condition raises no alarm. A node without a server uses the
-    /// latest report from a server.
+    /// Whether so many servers' disks are full that puts are refused. That condition raises no alarm. A node without a running member uses
+    /// the latest report of the servers that it has heard from recently, and returns false if there is none.
     pub fn is_quorum_full(&self) -> bool {
         match self.member() {
             Some(member) => member.fitness.is_quorum_full(),
@@ -444,8 +446,8 @@ impl NodeContext {
 
     fn update_trust(&self, certificates: &Certificates) {
         certificates.tls.set_trust(self.trust());
-        // End the connections that are no longer trusted. The closure says whether a node polls regularly. Such a node knows the token and
-        // would get a new certificate anyway, so it keeps its connections unless it was removed.
+        // End the connections that are no longer trusted. The closure exempts the nodes that were heard from recently, unless they were
+        // removed: such a node knows the token, and would get a new certificate anyway.
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
     }

@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 use crate::storage::kind::DirKind;
 
 impl EmbedConfig {
-    /// As [`from_env`](Self::from_env). If `data_dir` is given, or `JOIN` is not set, the servers in the node's directory take the place of
-    /// `JOIN`.
+    /// As [`from_env`](Self::from_env). With the embedded backend, the servers listed in the node's state file replace `JOIN` if `data_dir`
+    /// is given or `JOIN` is not set.
     ///
     /// # Errors
     /// `Config`; `Corrupt`, `Format` or `Io` if the node's state cannot be read.
@@ -43,7 +43,8 @@ impl EmbedConfig {
         let known = state.as_ref().and_then(|(_, state)| state.known());
         let servers = &known.ok_or_else(|| unusable("its node belongs to no cluster; set JOIN instead"))?.servers;
 
-        // The stored URLs show the transport, which spares the operator KV_PLAINTEXT and KV_TLS_MODE.
+        // Unless TLS files or a TLS mode are set, take the transport from the stored URLs. That spares the operator KV_PLAINTEXT and
+        // KV_TLS_MODE.
         let uses_tls = servers.iter().any(|server| is_tls(&server.peer_url));
         if uses_tls && self.tls.is_empty() && !self.token.is_set() {
             return Err(unusable("its nodes use TLS; set KV_TOKEN or KV_TOKEN_FILE, or KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY"));
@@ -61,7 +62,7 @@ impl EmbedConfig {
         Ok(())
     }
 
-    /// The URL of the health port of a node with this configuration on this machine.
+    /// The URL at which this machine reaches the health port of a node with this configuration; `None` if no such port is set.
     pub(crate) fn health_url(&self) -> Option<Url> {
         let ip = self.listening_ip().ok().filter(|ip| !ip.is_unspecified()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
         node_url(&SocketAddr::new(ip, self.health_port?).to_string(), false).parse().ok()

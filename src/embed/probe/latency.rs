@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - Latency is only informational: a slow server is logged, but [availability](crate::embed::availability) does not depend on latency.
-//! - The first response of a server that was down is not sampled, because it uses a new connection and is not representative.
+//! - The first response of a server that is new or was down is not sampled, because it uses a new connection and is not representative.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -36,7 +36,7 @@ pub struct Peer {
     pub message: String,
     /// When `is_alive` last changed.
     pub since: SystemTime,
-    /// How long the server's last answer took.
+    /// How long the server's last answer took, even if later probes have failed; `None` if it has never answered.
     pub latency: Option<Duration>,
     /// The 99th percentile of recent latencies; `None` until there are twenty samples.
     pub p99: Option<Duration>,
@@ -77,8 +77,8 @@ impl Peer {
 pub(super) struct ServerTable(BTreeMap<String, (Peer, Samples)>);
 
 impl ServerTable {
-    /// Records the responses of one round, and forgets servers that are no longer probed. `elapsed` is the current time on the caller's
-    /// clock, which serves only to space out the warnings.
+    /// Records the responses of one round, forgets servers that are no longer probed, and returns the state of the others. `elapsed` is the
+    /// current time on the caller's clock, which serves only to space out the warnings.
     pub fn update(&mut self, elapsed: Duration, answers: Vec<(String, Result<Duration, String>)>) -> Vec<Peer> {
         let mut known = std::mem::take(&mut self.0);
         for (endpoint, answer) in answers {

@@ -15,8 +15,8 @@
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
-//! A cluster is *large* if it has more than 32 nodes. Its clients [stretch](crate::embed::cluster::pace) these intervals by a factor, the
-//! *slowdown*, which they derive from the number of nodes that the servers report. `Slowdown::is_sparse` tests for a large cluster.
+//! A cluster is *large* if it has more than 32 nodes; `Slowdown::is_sparse` tests for that. Its clients multiply these intervals by a
+//! factor, the [*slowdown*](crate::embed::cluster::pace), which they derive from the number of nodes that the servers report.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
@@ -49,12 +49,12 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// The poll interval for the server that a client follows.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader.
+/// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader. The addresses
+/// in `ProbeSchedule::frequent` are polled at this interval at other times too.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that may replace a server announces itself three times within [`EmbedConfig::replace_after`], but no more often than this. The
-/// reason is that a restarted leader knows no clients: it must hear of this client before it has to choose a replacement, even if a message
-/// is lost.
+/// The lower bound on `ProbeSchedule::interval_max`, which is otherwise a third of [`EmbedConfig::replace_after`]. A restarted leader knows
+/// no clients. It must hear of a client that may replace a server before it has to choose a replacement, even if a message is lost.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and
@@ -115,7 +115,7 @@ struct PeerEntry {
     is_pending: bool,
     /// The slowdown that this node reported in its last poll of the address.
     announced: Slowdown,
-    /// The number of nodes that the server at this address knows; 0 if the node there has reported none.
+    /// The number of nodes that the server at this address knows; 0 if the node there has reported none. A failed poll leaves it unchanged.
     nodes: u32,
     answer: Option<PeerAnswer>,
     is_token_refused: bool,
@@ -165,6 +165,7 @@ impl PeerTable {
     }
 
     /// Whether none of `urls`, the entries of JOIN, leads to a node of this cluster. New nodes cannot join then, so the node warns of it.
+    /// False if this node seems to be cut off.
     fn is_vacant(&self, urls: &[String], cluster: u128, own: &NodeInfo) -> bool {
         // An address is vacant if its poll has failed, or the node there is not in this cluster. An address without a result, such as this
         // node's own, is not vacant.
@@ -243,6 +244,7 @@ impl PeerTable {
         if refusing.len() > accepting { refusing } else { Vec::new() }
     }
 
+    /// Records the outcome of a poll, unless the address was forgotten meanwhile.
     fn note(&mut self, url: &str, reply: Result<Reply, Status>, now: Instant) {
         let Some(entry) = self.0.get_mut(url) else { return };
         entry.is_token_refused = reply.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);

@@ -7,6 +7,8 @@
 //! | a name | be an address that the name resolves to, or reverse-resolve to that name |
 //! | a wildcard, `*.example.org` | reverse-resolve to a name that ends in `.example.org` |
 //!
+//! If the certificate has several hosts, the address must match one of them.
+//!
 //! Unlike in etcd, the search domains apply to a wildcard as they do to a name: `*.members.svc` covers `a.members.svc.cluster.local` in a
 //! pod. Clusters of released versions depend on that.
 //!
@@ -14,8 +16,8 @@
 //! - All lookups run concurrently, and the first match wins. Together they take at most [`LOOKUP_TIMEOUT`].
 //! - A blocking thread is used only for a name that DNS cannot resolve, to query the system's other sources, such as mDNS. Only one of
 //!   these lookups runs at a time.
-//! - While the name server does not answer, an address still matches the name that it matched last time. A DNS outage therefore does not
-//!   keep members from reconnecting.
+//! - While the name server does not answer, an address's last match remains valid. A DNS outage therefore does not keep members from
+//!   reconnecting.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -116,15 +118,15 @@ impl PeerAddresses {
     async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
 
-        // One reverse lookup serves all names: `own` are the names of the address, and `covers` tests a certificate's name against one of
-        // them. A wildcard is also tested against that name without its search domain (`spellings`). The lookup yields the first of `names`
-        // that covers any name of the address. Each name that is not a wildcard is also resolved forward.
+        // One reverse lookup serves all names. It yields the first of the certificate's `names` that `covers` a name of the address. `own`
+        // stands for the address's names, or for one of them. `spellings` lets a wildcard also match such a name without its search domain.
         let covers = |name: &str, own: &String| match normalized(name) {
             wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
             name => name == *own,
         };
         let reverse = resolver.names(ip).map(move |own| own.map(|own| names.iter().find(|name| own.iter().any(|own| covers(name, own)))));
         lookups.push(reverse.boxed());
+        // Each name that is not a wildcard is also resolved forward.
         for name in names.iter().filter(|name| !name.starts_with("*.")).take(NAMES_MAX) {
             lookups.push(self.has_address(name, ip, resolver).map(move |found| Ok(found?.then_some(name))).boxed());
         }

@@ -1,6 +1,6 @@
 //! The history's write path: moves the newest changes from memory, where they form the *tail*, into blocks of records on the backend.
 //!
-//! A *commit* marks the end of an applied log entry, which its argument `applied` identifies. The tail groups whole entries into *change
+//! A *commit* marks the end of an applied log entry, and carries that entry's id, `applied`. The tail groups whole entries into *change
 //! sets*. [`History::write_out`] turns the committed change sets into atomic batches, each in three steps:
 //!
 //! 1. *Draft.* A [`BatchDraft`] collects the changes, block by block. Building a draft changes no other state, so an error (such as an
@@ -10,8 +10,9 @@
 //!    new descriptions yield the batch's puts and deletes, and the new totals.
 //! 3. *Apply.* The batch goes to the backend. It also stays in memory until it is synced, and is reapplied if the backend loses it.
 //!
-//! A record is *dead* once a compaction has removed it, and a block is *sparse* if less than half of it is live. [`History::collect`]
-//! rewrites sparse blocks, in the same three steps.
+//! A record is *dead* once a compaction has removed it. A block is *sparse* if less than half of it is live, and *small* if its live
+//! records take less than half of a block's capacity. [`History::collect`] rewrites sparse blocks, in the same three steps. The *cost* of
+//! records is the number of bytes that they use in a block.
 //!
 //! Besides blocks, a batch stores:
 //! - A bitmap for each block with dead records.
@@ -105,7 +106,7 @@ impl History {
         self.write_all(&mut lock(&self.writer))
     }
 
-    /// Writes everything committed so far and blocks until it is durable. Returns the argument of the newest durable commit, or `None` if
+    /// Writes everything committed so far and blocks until it is durable. Returns the `applied` of the newest durable commit, or `None` if
     /// nothing was ever committed.
     ///
     /// # Errors
@@ -175,7 +176,7 @@ impl History {
             let draft = self.draft_changes(writer, &sets)?;
             let pending = self.publish(writer, draft, applied);
             let done = lock(&self.tail).remove_sealed(sets.len());
-            // Let readers skip the tail for revisions below the highest one of these sets.
+            // All records below the highest revision of these sets have now left the tail, so readers need not look for them there.
             if let Some(last) = done.last() {
                 self.left_tail.store(last.last.main, Ordering::Release);
             }
@@ -284,7 +285,7 @@ impl History {
     }
 
     /// Packs new records into blocks. The small blocks at the end of the map are repacked with the new records if together they fill a
-    /// block.
+    /// block, unless that would only copy a single block.
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
         // Whether `records` records, which take `cost` bytes, fit into one block without reaching its record limit.
@@ -407,7 +408,8 @@ impl History {
             }
         }
 
-        // Do the same for the metas. `writer.metas` has the checksum of each stored one, from which its share of the digest follows.
+        // Update the totals for the metas, and write them. `writer.metas` has the checksum of each stored meta, from which its share of the
+        // digest follows.
         for (name, value) in metas {
             let key = Key::Meta(&name).encode();
             if let Some(crc) = writer.metas.remove(name.as_slice()) {

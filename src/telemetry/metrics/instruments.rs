@@ -13,9 +13,10 @@ pub const REWRITE_BUCKETS: [f64; 13] = [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8,
 pub const LONG_BUCKETS: [f64; 17] =
     [0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92, 163.84, 327.68, 655.36];
 
-/// Bucket bounds, in milliseconds, for compactions and for their steps.
+/// Bucket bounds, in milliseconds, for whole compactions.
 pub(super) const COMPACTION_BUCKETS: [f64; 14] =
     [100.0, 200.0, 400.0, 800.0, 1600.0, 3200.0, 6400.0, 12800.0, 25600.0, 51200.0, 102400.0, 204800.0, 409600.0, 819200.0];
+/// Bucket bounds, in milliseconds, for the steps of a compaction.
 pub(super) const COMPACTION_STEP_BUCKETS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0];
 
 /// A monotonic counter.
