@@ -66,6 +66,7 @@ impl Session {
     /// # }
     /// ```
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
+        // `lead` waits until the session is first in the queue. Unlike an election, a lock has no value to set.
         SessionQueue::new(self, name.as_ref()).lead(None).await.map(Lock::new)
     }
 
@@ -96,8 +97,9 @@ impl Lock {
         let watch = async move {
             let _ = session.client().sleep(WATCH_DELAY).await;
             match session.wait_while(&key, |kv| kv.create_revision == revision).await {
-                // The key is gone. Let the session's audit find out whether it was deleted or lost in a restore. That must happen now: once
-                // `lost` is cancelled, the holder drops the lock, and the session forgets the key.
+                // The key is gone. The session's *audit*, which compares the session's keys with the store, finds out whether the key was
+                // deleted or lost in a restore. That must happen now: once `lost` is cancelled, the holder drops the lock, and the session
+                // forgets the key.
                 Ok(()) => session.audit().check_missing(&key).await,
                 Err(Error::SessionLost | Error::Stopped) => {}
                 Err(err) => tracing::warn!(?key, error = %err, "a lock counts as lost, because its key cannot be read"),

@@ -1,4 +1,5 @@
-//! The configuration of backups, restores and inspections of a data directory, and the syntax of a [`BackupLocation`].
+//! The settings for making backups, restoring them, and inspecting a data directory. Backups are kept in a *store*, whose
+//! [`BackupLocation`] has one of these forms:
 //!
 //! ```text
 //! /mnt/backups              a directory
@@ -72,9 +73,10 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Counts the bytes that backups write. Default: `None`.
     pub progress: Option<Progress>,
-    /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved before `dir` is made absolute, which hides the mistake.
+    /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved because the mistake can no longer be seen once `dir`
+    /// has been made absolute.
     pub(crate) misspelling: Option<String>,
-    /// A cache of facts about the store, which the clones of these settings may share.
+    /// A cache of facts about an object store. The clones of these settings share it if it comes from `StoreCache::shared`.
     pub(crate) cache: StoreCache,
 }
 
@@ -149,8 +151,8 @@ impl BackupConfig {
         Err(Error::Config("this build does not support key files for backups (cargo feature `encryption`)".into()))
     }
 
-    /// A warning if these settings are too weak for an automatic restore. The argument has the names of three settings for the message; the
-    /// caller passes them because flags and environment variables have different names.
+    /// A warning if these settings are too weak for an automatic restore. The caller passes the names of the three settings for the
+    /// message, because flags and environment variables have different names.
     pub(crate) fn self_restore_warning(&self, [restore, continuous, schedule]: [&str; 3]) -> Option<String> {
         match (&self.continuous, &self.schedule) {
             (Some(_), _) => None,
@@ -351,13 +353,13 @@ pub struct RestoreOptions {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Distinguishes the new cluster from others with the same members. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
-    /// The ids of all members by name. Set if only this member is restored, and the others then get the data from it.
+    /// The ids of all members by name. Set only when this member alone is restored. The other members then get the data from it.
     pub(crate) member_ids: BTreeMap<String, u64>,
     /// The amount to add to the backup's revision, so that revisions that clients have seen are not reused. 0 always keeps the backup's
     /// revision. Default: [`BUMP_REVISION`].
     ///
-    /// The existing data directory or the backup store may show that the old cluster has come close to the bumped revision. A single-member
-    /// restore then adds the amount to the highest known revision instead of the backup's. A restore of several members is then refused.
+    /// If the existing data directory or the backup store shows that the old cluster has come close to the bumped revision, a single-member
+    /// restore adds the amount to the highest known revision instead. A restore of several members is refused in that case.
     pub bump_revision: u64,
     /// Whether to mark all earlier revisions as compacted, so that existing watches are cancelled. Must be set if and only if the revision
     /// is bumped. Default: true.

@@ -15,13 +15,14 @@ const NAME_BYTES_MAX: usize = 1024;
 /// Maximum total length of a member's advertised client URLs. The length is limited because every member stores them.
 const ADVERTISED_BYTES_MAX: usize = 4096;
 
-/// The error for a setting: its name, its value, and the valid values.
+/// The error for an invalid setting. `expected` is a clause that describes the valid values, or the remedy.
 pub(super) fn invalid(setting: &str, value: impl Display, expected: impl Display) -> Error {
     Error::Config(format!("{setting} is {value}; {expected}"))
 }
 
 impl Config {
-    /// Checks every setting by itself and against the other settings.
+    /// Checks every setting by itself and against the other settings. The checks for a first start are separate: see
+    /// [`validate_bootstrap`](Self::validate_bootstrap).
     ///
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
@@ -140,7 +141,7 @@ impl Config {
     /// Checks the settings that are used only with an empty data directory. As in etcd, they are ignored on a restart.
     ///
     /// # Errors
-    /// [`Error::Config`] if `initial_cluster` lacks this member, has other URLs for it, or names no cluster to join.
+    /// [`Error::Config`] if `initial_cluster` lacks this member, has other URLs for it, lists a URL twice, or names no cluster to join.
     pub fn validate_bootstrap(&self) -> Result<()> {
         let wrong = |expected: String| Err(invalid("initial-cluster", &self.initial_cluster, expected));
         let members = self.initial_members()?;

@@ -22,7 +22,7 @@
 //! "Embedded nodes" in `docs/configuration.md` lists the variables and their defaults.
 //!
 //! # Invariants
-//! - Every error names the setting, its value, and what it must be. The value of a secret never appears in errors or in `Debug` output.
+//! - Every error names the setting, its value, and the valid values. The value of a secret never appears in errors or in `Debug` output.
 //! - A validated configuration has a `JOIN` list of distinct `host:port`. Either its entries and this node's address are all on loopback,
 //!   or none of them is.
 //! - A node with a known address has certificates, a token or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for
@@ -123,9 +123,10 @@ pub struct EmbedConfig {
     pub addr: Vec<Url>,
     /// The nodes that may bootstrap the cluster, `host[:port]`.
     pub join: Vec<String>,
-    /// How many servers the cluster should have, unless `server_count` is set. Prefer that field, which also allows five.
+    /// How many servers the cluster should have, unless `server_count` is set. Prefer `server_count`, which also allows five.
     pub servers: Servers,
-    /// The number of servers: 1, 3 or 5. By default three if `join` names three machines or more, and otherwise one.
+    /// The number of servers: 1, 3 or 5. If `None`, `servers` applies, whose default is three if `join` names three machines or more, and
+    /// otherwise one.
     pub server_count: Option<usize>,
     /// Whether the node may take part in bootstrapping an empty cluster. Otherwise it waits for an existing one, or
     /// [restores](Self::auto_restore) one.
@@ -206,20 +207,20 @@ pub struct EmbedConfig {
     pub backup: Option<BackupConfig>,
     /// Whether nodes that would bootstrap an empty cluster restore the latest state in the store of `backup` instead (`KV_RESTORE=auto`).
     /// They wait if they cannot tell that a restore is safe. This setting has no effect on a node that has or finds a cluster.
-    /// [`Node::start`](super::Node::start) refuses a configuration that enables it.
+    /// [`Node::start`](super::Node::start) refuses a configuration that enables it; use [`Node::supervise`](super::Node::supervise).
     pub auto_restore: bool,
     /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
     /// members and certificate files. So these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
     /// `listen_peer_urls`, `advertise_client_urls`, and those that begin with `initial_cluster` or `initial_advertise`.
     ///
     /// The default differs from [`Config::default`] in that history is compacted: a thousand revisions are kept, or fewer if they
-    /// would fill the quota. Any other retention is kept as it is set. Defragmentation needs no
-    /// schedule: the server reclaims space automatically.
+    /// would fill the quota. Any other retention is applied exactly, even if it fills the quota. Defragmentation needs no schedule: the
+    /// server reclaims space automatically.
     pub server: Config,
     /// A function that runs at the start of each thread of the node and of its server. If [`server`](Self::server) has a hook too, that
     /// hook takes precedence for the server's threads. If this field is `None`, the hook in `server` applies to all threads.
     pub thread_hook: Option<crate::config::ThreadHook>,
-    /// The settings that are still parsed as an earlier release parsed them, each with a warning. See [`compat`].
+    /// The name of each setting that is still parsed as an earlier release parsed it, with the warning to log. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
     /// A warning for each unknown `KV_*` variable, and for each variable that asks for encryption, backups or a login but has no effect.
     pub(crate) unknown: Vec<String>,
@@ -516,7 +517,7 @@ impl EmbedConfig {
     }
 
     /// Whether the node's server listens on all addresses, and so has to share its port with the local endpoint, which serves the mirror on
-    /// loopback. The operating system then passes connections to loopback to the endpoint, because its address is more specific.
+    /// loopback. Loopback connections then reach the endpoint, because the operating system prefers the more specific address.
     pub(super) fn shares_client_port(&self) -> bool {
         self.backend == Backend::Embedded && !self.mirror.is_empty() && self.listening_ip().is_ok_and(|ip| ip.is_unspecified())
     }

@@ -1,8 +1,8 @@
 //! Name lookups for peers and object stores, done in the background. Concurrent connections to a name share one lookup.
 //!
-//! A connection immediately uses the addresses from the last successful lookup, and starts a new lookup for the next connection. A name
-//! server that is slow or down therefore delays a connection only if the name has no cached addresses, or if they are older than the
-//! resolver's maximum age.
+//! A connection immediately uses the addresses from the last successful lookup, and starts a new lookup for the next connection, unless one
+//! is running or has just ended. A name server that is slow or down therefore delays a connection only if the name has no cached addresses,
+//! or if they are older than the resolver's maximum age. Even such old addresses are used if the new lookup fails.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,7 +58,7 @@ impl Resolver {
         }
     }
 
-    /// Returns the addresses of a name. Waits only if it has no recent ones.
+    /// Returns the addresses of a name. Waits for a lookup only if no cached addresses are younger than `age_max`.
     pub async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         let (lookup, old) = {
             let mut hosts = lock(&self.hosts);

@@ -6,16 +6,18 @@
 //! | a member's state is lost or unusable | that member [fetches](fetch), from any other | `GetSnapshot` | that member, without Raft |
 //!
 //! Both cases use chunks with a checksum. The leader keeps several in flight, and adapts their number to the link. A fetching member cannot
-//! know the offsets of later chunks, so it requests one at a time, and the sender adapts their size instead. Either way the aim is that
-//! each chunk is answered within [`CHUNK_LATENCY`]. A SHA-256 of the whole snapshot is computed only for a receiver that runs 0.1.5 or
-//! earlier, which requires it.
+//! know the offsets of later chunks, so it requests one at a time, and the member that serves it adapts the chunk size instead. Either way
+//! the aim is that each chunk is answered within [`CHUNK_LATENCY`]. A SHA-256 of the whole snapshot is computed only for a receiver that
+//! runs 0.1.5 or earlier, which requires it.
+//!
+//! The sender encodes its pinned state into chunks. The receiver writes them all to a file, and only then builds a state from the file:
 //!
 //! ```text
 //! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
 //! ```
 //!
-//! Neither side holds more than [`WINDOW_BYTES`] in memory, the sender pins the revision and its history only during the transfer, and a
-//! broken connection costs only the chunks in flight. The receiver writes the whole snapshot to a file before it builds a state.
+//! Neither side holds more than [`WINDOW_BYTES`] in memory. The sender pins the revision and its history only during the transfer. A broken
+//! connection costs only the chunks in flight.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -58,10 +60,11 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct OutgoingSnapshot {
     /// The last entry that the snapshot includes.
     pub last: Option<LogId>,
-    /// The latest chunk, its offset, and whether it is the last. [`SnapshotWriter::piece`] calls this unit a *piece*, because in the writer
-    /// a "chunk" is one of the smaller buffers that are joined into a piece.
+    /// The latest chunk. The name follows [`SnapshotWriter::piece`]: the writer reserves "chunk" for the encoder's smaller buffers.
     pub piece: Bytes,
+    /// The offset of `piece` in the snapshot.
     pub offset: u64,
+    /// Whether `piece` is the last chunk.
     pub end: bool,
     /// `None` while a chunk is being produced, after a failure, and after the last chunk. Dropping the writer releases the pinned history.
     writer: Option<SnapshotWriter>,
@@ -75,7 +78,7 @@ impl OutgoingSnapshot {
     pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart, trailer: Trailer) -> Result<OutgoingSnapshot> {
         let last = start.position.log_id;
         let transfer = RunningTransfer::new(start.transfers.clone());
-        // The creation time is recorded only for backups.
+        // The 0 is the creation time, which is recorded only for backups.
         let writer = Some(SnapshotWriter::with_trailer(cluster_id, member_id, 0, start, trailer)?);
         Ok(OutgoingSnapshot { last, piece: Bytes::new(), offset: 0, end: false, writer, _transfer: transfer })
     }
@@ -91,7 +94,7 @@ impl OutgoingSnapshot {
     }
 
     /// Produces the next chunk for a member that fetches one at a time. The size doubles if the previous chunk's `round_trip` was below
-    /// [`CHUNK_LATENCY`], and halves otherwise.
+    /// [`CHUNK_LATENCY`], and halves otherwise, but stays between [`CHUNK_BYTES`] and [`WINDOW_BYTES`].
     ///
     /// # Errors
     /// As [`advance`](Self::advance).

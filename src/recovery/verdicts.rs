@@ -41,7 +41,7 @@ pub(super) struct Verdicts {
     pub log: Option<LogSummary>,
     /// Whether the log is damaged or missing, and so may have entries beyond the readable ones.
     pub is_cut_short: bool,
-    /// The end of the log when the server first started in this process.
+    /// The last log index when the server first started in this process. A write beyond this index counts as *recent*.
     pub index_at_start: Option<u64>,
     /// Whether the server is running or about to start.
     pub is_running: bool,
@@ -83,8 +83,8 @@ impl Verdicts {
         Some(log_summary)
     }
 
-    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. `with_separate` adds a field
-    /// that release 0.1.5 reads: the clusters from which this cluster has forked without replacing them.
+    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. For release 0.1.5, the log
+    /// summary also lists the *separate* clusters: those from which this cluster has forked without replacing them.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
@@ -99,7 +99,8 @@ impl Verdicts {
         }
     }
 
-    /// Applies the rule to a server of another cluster, and records a divergence.
+    /// Applies the rule to a server of another cluster, and stores that cluster as a rival if the two have diverged. If either log summary
+    /// is missing, the verdict is `Apart`: no consequence, for now.
     pub fn judge(&mut self, other: &ServerProfile, meeting: Meeting) -> Verdict {
         let (Some(own), Some(theirs)) = (self.log_summary(), &other.log_summary) else { return Verdict::Apart };
         let verdict = rule::meet(&own, theirs, meeting);
@@ -120,8 +121,9 @@ impl Verdicts {
         }
 
         let own_voter = |url: &String| self.file.voters.get(url).copied().unwrap_or(0);
-        // The address of one of the rival's voters counts in three cases: that voter is the server that was met; this cluster has no voter
-        // at the address; or the rival has a majority, and the address is not this server's own.
+        // Both clusters may list the same address, but only one server can run there. So an address from the rival's list counts only in
+        // three cases: its voter is the server that was met; this cluster has no voter there; or the rival has a majority, and the address
+        // is not this server's own.
         let may_be_at = |(url, id): &(&String, &u64)| {
             **id == rival.member_id || own_voter(url) == 0 || (has_majority && own_voter(url) != self.file.member_id)
         };
@@ -218,7 +220,8 @@ impl Verdicts {
     /// [still serves](rule::is_premature_rollback).
     ///
     /// If this server is the restored cluster's sole voter, that cluster is abandoned, because it would otherwise take the old cluster's
-    /// place when the old cluster next restarts. If there are several voters, this server may wait until the others are restored too.
+    /// place when the old cluster next restarts. With several voters nothing is abandoned, because the old cluster's other servers may be
+    /// about to be restored too.
     pub fn check_rollback(&mut self, others: &[ServerProfile], is_sole_voter: bool) -> Option<String> {
         let own = self.log_summary().filter(|_| self.is_manual_restore())?;
         let ServerProfile { cluster_id, name, .. } = others.iter().find(|other| rule::is_premature_rollback(&own, other))?;
@@ -245,8 +248,8 @@ impl Verdicts {
     /// Whether the stopped server stays in its cluster, is replaced, or is abandoned.
     ///
     /// A meeting may have told the server to *leave*: to join a successor, or to abandon its restored cluster. Once the server has stopped,
-    /// the arbiter applies the rule again, to the final log. `has_left` says that the verdict still stood then. If the verdict was to join,
-    /// `file.has_yielded` is set too.
+    /// the arbiter applies the rule again, to the final log. `has_left` says that the verdict to leave still stood then. If that verdict
+    /// was to join, `file.has_yielded` is set too.
     pub fn fate(&self, has_left: bool) -> Fate {
         match self.file.abandoned.clone() {
             _ if has_left && self.file.has_yielded => Fate::Replaced,

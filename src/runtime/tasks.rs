@@ -3,8 +3,8 @@
 //! tokio's task machinery is compiled again for each type of future and of output, and so is the queue behind `futures_util`'s `join_all`.
 //! This crate has hundreds of such types. So tasks are boxed where they are spawned, and their output is boxed too.
 //!
-//! The body of an `async fn`, with everything that it awaits, is also compiled again in each crate that awaits it. Large functions off the
-//! request path therefore return a `BoxFuture`, and are `#[inline(never)]`.
+//! Similarly, each crate that awaits an `async fn` compiles the function's body again, with everything that the body awaits. Large
+//! functions off the request path therefore return a `BoxFuture`, and are `#[inline(never)]`.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -22,7 +22,7 @@ pub(crate) type BoxedWork = Box<dyn FnOnce() -> BoxedOutput + Send>;
 /// Yields until the runtime has polled its sockets and timers. A plain `yield_now` returns sooner if anything else wakes the task, even the
 /// task itself, and a busy runtime polls its sockets and timers only after about sixty task polls.
 pub(crate) async fn yield_to_io() {
-    // The set polls the inner future again only after that future's own waker was called.
+    // `FuturesUnordered` gives `yield_now` a waker of its own, and so does not poll it when something else wakes the task.
     FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
 }
 

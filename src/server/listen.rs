@@ -1,4 +1,7 @@
 //! A member's client and peer listeners, and the services behind them.
+//!
+//! At the start, the member binds all sockets, serves its peers, checks for corruption if so configured, and then serves clients and
+//! monitoring. At shutdown, it drains the clients before the peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,6 +58,7 @@ impl Listeners {
             port.close().await;
         }
         let mut cut = join_few(self.serving.iter().map(|serving| serving.stop(limit))).await;
+        // In the remaining time, drain the peer listeners and the peer streams at once.
         let peers = join_few(self.serving_peers.iter().map(|serving| serving.stop(deadline.saturating_duration_since(Instant::now()))));
         let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.member.transport().drain()), peers);
         cut.extend(peers.into_iter().chain([streams.is_err()]));
@@ -94,6 +98,7 @@ impl OpenMember {
     /// Opens the listeners and begins to serve. Peers are served first, and clients only after the check for corruption.
     ///
     /// `node` is set for the server of an embedded node, and `standalone` for a standalone member of the binary. At most one is set.
+    /// `origin` says where the member's identity comes from; here it only identifies a member of the test server.
     pub(super) async fn listen(
         &self,
         config: &Config,
@@ -106,7 +111,7 @@ impl OpenMember {
         if node.is_some() {
             self.member.controls().set_embedded();
         }
-        // A startup delay is a reason to serve no client yet. It applies until the server's owner clears it.
+        // A *startup delay* is not a duration, but a reason to turn clients away for now. It applies until the server's owner clears it.
         self.member.controls().set_startup_delay(standalone.and_then(|hooks| hooks.startup_delay));
 
         // A configured port may be 0, so the addresses and the advertised URLs take their ports from the listeners.
@@ -233,7 +238,7 @@ impl OpenMember {
             _ => limits_of(Port::Client, &options),
         };
         let uncertified = limits_of(Port::Uncertified, &options);
-        // The setting `max-concurrent-streams` applies only to the two kinds of callers above.
+        // The setting `max-concurrent-streams` applies only to clients and uncertified callers, not to peers or monitoring.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         PortLimits { client, uncertified, peer: limits_of(Port::Peer, &options), monitoring: limits_of(Port::Monitoring, &options) }
     }

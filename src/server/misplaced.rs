@@ -2,23 +2,21 @@
 //!
 //! The directory determines a member's identity, and the flags for the first start are ignored afterwards. So a member may be renamed or
 //! moved, and its `initial-cluster` may be outdated. Three cases are refused all the same, because the member could never work, or would
-//! serve data that is not the cluster's. The left column shows the evidence, and the right column the conclusion:
+//! serve data that is not the cluster's.
 //!
-//! ```text
-//! --name b, at b's peer URL, on a's directory                               another member's directory
-//! most voters in the directory respond as members of another cluster        another cluster's directory: it can get no quorum
-//! the peers in initial-cluster belong to another cluster that has a member  another cluster's directory: those peers expect us
-//!     at our URL, and the directory lists us at a different URL
-//! ```
+//! 1. The directory is another member's: the flags have the name and the peer URL of member b, but the directory is that of member a.
+//! 2. The directory is another cluster's, which can get no quorum: most of the voters that it lists respond as members of other clusters.
+//! 3. The directory is another cluster's, and the peers expect a different member: a peer's cluster has a member at the configured peer
+//!    URL, while the directory lists this member at a different URL.
 //!
 //! With `initial-cluster-state=auto` only the first case is refused. In the other two the member starts, and [recovery](crate::recovery)
 //! then compares the two clusters by their writes.
 //!
-//! A fourth case gets only a warning: a member has been alone since its bootstrap, but `initial-cluster` now lists other members. Its data
-//! may be the authoritative copy.
+//! A fourth case gets only a warning: a member has been alone since its bootstrap, but `initial-cluster` now lists other members. It is not
+//! refused, because its directory may hold the authoritative data.
 //!
 //! # Invariants
-//! - A directory is never taken for another cluster's if a member of its own cluster responds. Nor is it refused merely because
+//! - A directory is never taken for another cluster's if a member of its own cluster responds. Nor is a directory refused merely because
 //!   `force-new-cluster` has given its cluster a new id.
 //! - Members that are down prove nothing. If they later come up as another cluster, both sides reject and log each other's calls.
 
@@ -58,7 +56,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         Err(Error::Config(format!("the data directory {} belongs to {whose}, but {but}", dir.display())))
     };
 
-    // Refuse another member's directory: our name and URL both differ from the stored ones, and the URL is that of another member.
+    // Case 1: the configured name and URL both differ from the stored ones, and the URL is that of another member.
     let others = || membership.nodes().filter(|(id, _)| *id != member_id);
     if has_moved
         && *name != config.name
@@ -67,9 +65,9 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
-    // A member with `initial-cluster-state=auto` has an *arbiter*, which compares its cluster with others, and so starts even if its peers
-    // belong to another cluster. Its directory may have writes that the other cluster lacks, and a recovery can only find them while this
-    // member runs.
+    // A member with `initial-cluster-state=auto` has an *arbiter*, which compares its cluster with others. Such a member starts even if its
+    // peers belong to another cluster. Its directory may have writes that the other cluster lacks, and a recovery can only find them while
+    // this member runs.
     if config.has_arbiter {
         return Ok(());
     }
@@ -78,7 +76,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     // with only this member from a cluster that has shrunk to this member, and from one created by `force-new-cluster`, whose id is random.
     let began_alone = [IdScheme::Sha1, IdScheme::Sha256].iter().any(|ids| ids.cluster_id(vec![*member_id]) == *cluster_id);
     let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
-    // The case that gets a warning: the member has always been alone, but `initial-cluster` (`listed`) has several members.
+    // Case 4, which gets a warning: the member has always been alone, but `initial-cluster` (`listed`) has several members.
     let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;
 
     // Ask the stored members which cluster they belong to, and also those in `initial-cluster` if the flags contradict the directory.
@@ -92,13 +90,14 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let mut foreign = Vec::new();
     while let Some(answer) = answers.next().await {
         match answer {
-            // The common case: a member of our own cluster has responded, so there is no need to wait for the others.
+            // The common case: a member of the directory's cluster has responded, so there is no need to wait for the others.
             Some((reply, _)) if reply.cluster_id == *cluster_id => return Ok(()),
             answer => foreign.extend(answer),
         }
     }
 
-    // All replies are from other clusters. Refuse if they come from most voters, or if one of those clusters has a member at our new URL.
+    // All replies are from other clusters. Refuse if they come from most voters (case 2), or if this member has moved and one of those
+    // clusters has a member at its new URL (case 3).
     let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
     let foreign_voters = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
     let of_majority = if foreign_voters * 2 > voters.len() { foreign.first() } else { None };

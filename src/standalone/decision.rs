@@ -1,12 +1,13 @@
 //! The rules of `initial-cluster-state=auto`, as functions of the answers from the *listed* members, which are those in `initial-cluster`.
 //! [`next_step`] decides whether a member without usable data joins a cluster, creates one, or waits. [`is_removed`] and [`is_stranded`]
-//! tell an existing member that it has lost its place in its cluster.
+//! tell an existing member that it has lost its place in its cluster. The *caller* is the process that has collected the answers.
 //!
 //! A member is *blank* until it receives its first entry that could hold a write. A running member that is not blank is a *holder* of its
 //! cluster's data.
 //!
-//! A process is *empty* if its data directory has no member. The member that bootstraps a cluster asks each empty process to *reserve* a
-//! random id, which the process keeps in memory, and which becomes its member id.
+//! A process is *empty* if its data directory has no member at all, not even a blank one. A process has *no usable data* if it is empty, or
+//! if its directory is that of a former member, which was removed from its cluster. The member that bootstraps a cluster asks each empty
+//! process to *reserve* a random id, which the process keeps in memory, and which becomes its member id.
 
 use super::peers::Answer;
 use crate::proto::recovery::{LogSummary, ServerProfile};
@@ -22,7 +23,7 @@ mod tests;
 /// The remedy for a lost quorum.
 pub(super) const RECOVER: &str = "if a majority of the members is lost for good, run `quorate cluster recover`";
 
-/// The next step of a member without usable data.
+/// The next step of a member without usable data. `Wait` holds the reason for waiting.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
     /// Become the member that a new cluster lists under this process's reserved id.
@@ -70,7 +71,8 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
         return Step::Wait(format!("no cluster answers, and a new one needs all listed members to be empty: {}", obstacles.join("; ")));
     }
 
-    // All members are empty. The one whose name sorts first bootstraps, and the others wait for it. `reason` says why a member waits.
+    // All members are empty. The one whose name sorts first bootstraps, and the others wait for it. Its `reason` says why it has not
+    // bootstrapped yet.
     let empty = answers.iter().filter_map(|answer| match &answer.state {
         Ok(State::Empty(empty)) => Some((answer.peer.name.as_str(), &empty.reason)),
         _ => None,
@@ -81,14 +83,14 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
     }
 }
 
-/// Discards the answers from members of other deployments that happen to have the same token. `urls` are the peer URLs known to the caller,
-/// which has no data.
+/// Discards the answers from members of other deployments that happen to have the same token. The caller has no data, so it can recognize
+/// its deployment only by `urls`, the peer URLs that it knows.
 ///
 /// A *family* is a cluster and the earlier clusters that it claims to replace. A member belongs to the deployment in each of these cases:
 /// - It *knows* one of `urls`: its `initial-cluster` or its membership has another member there.
 /// - Its family overlaps the family of a member that knows one of `urls`.
-/// - No member knows any of `urls` yet, as can happen while a cluster grows, and the member has the name that the caller's list gives for
-///   its address.
+/// - No member knows any of `urls` yet, as can happen while a cluster grows, and the member reports either no name, or the name that the
+///   caller's `initial-cluster` gives for its address.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family = |profile: ServerProfile| -> Vec<u64> {
         profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()
@@ -158,7 +160,8 @@ pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&
 fn has_successor(cluster_id: u64, answers: &[Answer]) -> bool {
     let log_summaries = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.profile()?.log_summary);
     let (own, others): (Vec<_>, Vec<_>) = log_summaries.partition(|log_summary| log_summary.cluster_id == cluster_id);
-    // Some member of another cluster must have had a leader, and must replace the log of every running member of this cluster.
+    // Without a log summary from a running member of this cluster, there is nothing to compare. Otherwise some member of another cluster
+    // must have had a leader, and must count as the successor against each of those summaries.
     !own.is_empty() && others.iter().any(|other| other.has_served() && own.iter().all(|own| rule::succeeds(other, own)))
 }
 

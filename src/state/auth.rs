@@ -1,8 +1,9 @@
-//! etcd's users, roles and permissions, which control access to keys once authentication is enabled. The paths of a new user, a login and a
-//! write:
+//! etcd's users, roles and permissions, which control access to keys once authentication is enabled. The diagram follows a new user, a
+//! login and a write. A `Caller` is a user, with the *auth revision* (the version of the users and roles) at which the user was
+//! authenticated.
 //!
 //! ```text
-//! etcdctl user add alice         ->  password hashed here   ->  log: user_add {alice, hash}    ->  AuthStore at every member
+//! etcdctl user add alice         ->  member hashes password ->  log: user_add {alice, hash}    ->  AuthStore at every member
 //! Authenticate {alice, password} ->  compared with the hash ->  log: login {alice, hash of the token}  ->  SimpleTokens
 //! Put {a=1}, metadata token: …   ->  Caller {alice, revision 7}  ->  log: put a=1, caller  ->  AuthStore::check_put, then the put
 //! ```
@@ -19,9 +20,9 @@
 //! # Invariants
 //! - A write is checked when it is applied, against the users and roles at that log position. A permission change therefore cannot race
 //!   with the write, and all members reach the same result.
-//! - Each change to users or roles increments the auth revision. A caller carries the auth revision at which its credentials were checked.
-//!   Once there is a newer revision, the caller must present its credentials again before it can read or write keys. Operations that
-//!   require the role `root` check only the user name and ignore the revision, as in etcd.
+//! - Each change to users or roles increments the auth revision. Once that revision is newer than a caller's, the caller must present its
+//!   credentials again before it can read or write keys. Operations that require the role `root` check only the user name and ignore the
+//!   revision, as in etcd.
 //! - The log contains neither passwords nor tokens, only a password's bcrypt hash and a token's SHA-256.
 
 use std::fmt;
@@ -76,7 +77,7 @@ impl TokenProvider {
     }
 }
 
-/// The sentinel revision that marks a caller whose token is invalid.
+/// The sentinel auth revision that marks a caller whose token is invalid.
 const INVALID: u64 = u64::MAX;
 
 /// A `Caller` is the identity on whose behalf a request is made. The default is a client without credentials, which has no permissions once
@@ -93,6 +94,8 @@ impl Caller {
         Caller { revision: INVALID, ..Caller::default() }
     }
 
+    /// Fails for an [`invalid`](Self::invalid) caller. Any other caller passes, even one without credentials.
+    ///
     /// # Errors
     /// `InvalidAuthToken`.
     pub fn check_token(&self) -> Result<(), ApplyError> {

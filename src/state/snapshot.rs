@@ -1,8 +1,8 @@
 //! The snapshot format: one framed, checksummed stream for Raft snapshots and for backups.
 //!
-//! This is a pure codec. The [`Encoder`] takes items one by one and returns chunks of at most [`CHUNK`] bytes; the [`Decoder`] reads any
-//! `std::io::Read` and returns the items. Both use bounded memory, because they hold only one frame and one item of at most [`ITEM_MAX`].
-//! The same items always give the same bytes.
+//! This is a pure codec. The [`Encoder`] takes items one by one and returns the stream in chunks of at most [`CHUNK`] bytes, regardless of
+//! frame boundaries; the [`Decoder`] reads any `std::io::Read` and returns the items. Both use bounded memory, because they hold only one
+//! frame and one item of at most [`ITEM_MAX`]. The same items always give the same bytes.
 //!
 //! An item is either a *meta*, which is a small named value such as a lease, or a *record*, which is one write of a key in the history. A
 //! record is identified by its *main* revision, and by its *sub* revision, which numbers the writes within a main revision.
@@ -62,8 +62,8 @@
 //!
 //! # Transfers
 //!
-//! A snapshot that goes from one member to another is never kept as a file, and each of its chunks has a checksum in addition to those of
-//! the frames. Its sender may therefore skip the sha256, which would be half of the work. Such a stream has the format number
+//! A snapshot that goes from one member to another is stored only until it is installed, and the transfer adds checksums of its own to
+//! those of the frames. The sender may therefore skip the sha256, which would be half of the work. Such a stream has the format number
 //! `0x8000_0001`, and ends in 32 zeros. Only [`Decoder::for_transfer`] accepts such a stream, and a member sends it only if the receiver
 //! has asked for it.
 //!
@@ -120,7 +120,7 @@ pub const ITEM_MAX: usize = 32 << 20;
 // all snapshots and backups.
 const _: () = assert!(crate::config::REQUEST_BYTES_MAX + 1024 <= ITEM_MAX);
 
-/// Items share a frame until its payload reaches this many bytes. A larger item gets a frame of its own.
+/// Items share a frame as long as its payload stays within this many bytes. A larger item gets a frame of its own.
 const FRAME_MAX: usize = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"\x89QSNAP\r\n";

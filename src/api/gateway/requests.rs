@@ -13,7 +13,8 @@ use super::RequestBody;
 use super::values::Values;
 use crate::budget::memory::{Charge, SMALL_BYTES, guarded};
 
-/// A value is charged at this multiple of its size, because it is in memory twice: as JSON, and as the message that it is converted to.
+/// A complete value is *charged* (counted against the memory limits) at this multiple of its size, because it is in memory twice: as JSON,
+/// and as the message that it is converted to.
 const COPIES: usize = 2;
 
 /// How long the end of a body may lag behind its value. It is short, because the value holds its memory meanwhile.
@@ -41,16 +42,17 @@ impl Requests {
     /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout, Unavailable if there is no
     /// memory for the value.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
-        // A value is charged by its current size while it is small. Once it outgrows `SMALL_BYTES`, it is an *upload*: it waits to be
-        // admitted, which reserves memory for the rest. A connection may receive only a few uploads at once, and `_arriving` then holds the
-        // permit for this one.
+        // While an incomplete value is small, it is charged for the bytes received so far. Once it outgrows `SMALL_BYTES`, it is an
+        // *upload*, and waits for admission. Admission reserves memory for the whole value. A connection may receive only a few uploads at
+        // once; `_arriving` holds this upload's permit.
         let mut charge: Option<Charge> = None;
         let mut is_admitted = false;
         let mut _arriving = None;
         let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
-                // An upload already has its memory. Any other value is charged at its final size now, which may be refused.
+                // An upload already has its memory. Any other value may still be refused here, based on its plain size. The `resize` to the
+                // full charge cannot fail.
                 let mut charge = match charge {
                     Some(charge) if is_admitted => charge,
                     _ => self.usage.charge_request(value.len())?,
@@ -79,7 +81,8 @@ impl Requests {
                 timeout = ArrivalTimeout::default();
             }
 
-            // An admitted upload holds scarce memory. Record the wait and its progress, so that a stalled client can be evicted.
+            // An admitted upload holds scarce memory. Record the wait here, and the progress with `note_moved` below, so that a stalled
+            // client can be evicted.
             let _awaited = is_admitted.then(|| self.usage.await_client());
             let frame = if may_idle && incomplete == 0 {
                 self.body.frame().await
@@ -87,6 +90,7 @@ impl Requests {
                 let frame = timeout.next(incomplete, self.body.frame()).await;
                 frame.ok_or_else(|| Status::deadline_exceeded("context deadline exceeded"))?
             };
+            // The body has ended. That completes a top-level number; any other incomplete value is an error.
             let Some(frame) = frame else { return self.values.last().map_err(Status::invalid_argument) };
             let frame = frame.map_err(|err| Status::invalid_argument(err.to_string()))?;
             // Any other frame holds trailers, which are ignored.

@@ -1,8 +1,9 @@
 //! Lets h2 accept any `:authority`.
 //!
-//! gRPC libraries put their dial target in this header, such as `#initially=[10.0.0.1:2379]` or the path of a socket. Go serves such
-//! requests, but h2 resets their streams. If a connection's first request has an authority that h2 would reject, [`AuthorityFilter`]
-//! replaces every such authority on that connection before h2 reads it. Other connections bypass the filter after their first request.
+//! gRPC libraries put their dial target in this header, such as `#initially=[10.0.0.1:2379]` or the path of a socket. Go's gRPC server
+//! accepts such requests, but h2 resets their streams. If a connection's first request has an authority that h2 would reject,
+//! [`AuthorityFilter`] replaces every such authority on that connection before h2 reads it. Other connections bypass the filter after their
+//! first request.
 //!
 //! The replacement is a string of `0` characters of the same length. HPACK, HTTP/2's header compression, keeps a table of recent fields on
 //! each side. Because the length is unchanged, the two tables keep the same size. A later reference to the entry yields the replacement, so
@@ -55,13 +56,13 @@ impl AuthorityFilter {
     pub fn push(&mut self, bytes: &[u8], out: &mut BytesMut) {
         self.input.extend_from_slice(bytes);
         loop {
-            // Pass on the bytes that need no inspection: the preface, a frame that is skipped below, or everything once the filter is done.
+            // Pass on the bytes that need no inspection: the preface, a frame that `skip` covers, or everything once the filter is done.
             let skipped = if self.is_done() { self.input.len() } else { self.skip.min(self.input.len()) };
             out.unsplit(self.input.split_to(skipped));
             self.skip = self.skip.saturating_sub(skipped);
 
-            // A frame's head has three bytes of length, the kind, the flags and the stream id. Skip all kinds but HEADERS, and also an
-            // oversized frame, which h2 rejects.
+            // A frame's head has three bytes of length, the kind, the flags and the stream id. Only HEADERS frames need inspection. An
+            // oversized one is passed on too, for h2 to reject.
             let Some(head @ &[_, _, _, kind, ..]) = self.input.first_chunk::<FRAME_HEAD>() else { return };
             let len = payload_len(head);
             if kind != HEADERS || len > FRAME_MAX as usize {
@@ -89,7 +90,8 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     let end = frame.len().checked_sub(padding)?;
     let mut fields = frame.get(begin..end)?;
 
-    // Skip fields up to the authority. `at` is the position in the frame of the authority's value, which begins with its length.
+    // Skip fields up to the authority. `at` is the position in the frame of the authority's value, which begins with its length. `value` is
+    // the result of `string`: the Huffman flag, and the bytes.
     let (at, value) = loop {
         // The leading zero bits give the kind of entry (RFC 7541, section 6). In the order of the arms: a reference to the table, a literal
         // that is added to the table, a table size update, and a literal that is not added. Only literals yield a `name_index`, which is 0

@@ -1,8 +1,9 @@
 //! Protects the calls in flight while an HTTP/2 connection *drains*, that is, closes gracefully.
 //!
 //! A stopping server sends GOAWAY and a ping. After the pong, h2 sends the final GOAWAY and ignores new streams. But a client may answer
-//! the ping before it sends requests that it has already queued, so new streams can still arrive. h2 treats a WINDOW_UPDATE for such a
-//! stream as a protocol error, and closes the connection with all its unanswered calls. [`DrainFilter`] hides those frames from h2.
+//! the ping before it sends requests that it has already queued, so new streams can still arrive. h2 treats a WINDOW_UPDATE for an ignored
+//! stream as a protocol error, and closes the connection with all its unanswered calls. [`DrainFilter`] hides such WINDOW_UPDATE frames
+//! from h2.
 //!
 //! # Invariants
 //! - The output has the length of the input. At most one incomplete frame header, or one incomplete ping, is held back.
@@ -28,11 +29,12 @@ pub(super) struct DrainFilter {
     left: usize,
     /// The last stream that was opened before the pong.
     last_stream: u32,
+    /// Whether the client has answered the shutdown ping.
     has_pong: bool,
 }
 
 impl DrainFilter {
-    /// Starts `left` bytes before a frame, on a connection whose newest stream is `last_stream`.
+    /// `left` is the number of bytes until the next frame begins, and `last_stream` the connection's newest stream.
     pub fn new(left: usize, last_stream: u32) -> Self {
         DrainFilter { input: BytesMut::new(), left, last_stream, has_pong: false }
     }
@@ -64,6 +66,7 @@ impl DrainFilter {
         let [_, _, _, kind, flags, ..] = head;
         match *kind {
             HEADERS if !self.has_pong => self.last_stream = self.last_stream.max(stream),
+            // Wait for the payload, which identifies the pong.
             PING if payload.len() < SHUTDOWN_PAYLOAD.len() => return,
             PING => self.has_pong |= *flags & ACK != 0 && payload.starts_with(&SHUTDOWN_PAYLOAD),
             // h2 has ignored this stream. Hide the frame by changing its type.

@@ -1,6 +1,7 @@
 //! The commands `quorate backup`, `restore`, `import`, `export` and `inspect`.
 //!
-//! The exit code is 1 if the command failed, or if a listed backup or the inspected directory is damaged.
+//! The exit code is 1 if the command failed, or if a listed backup or the inspected directory is damaged. `import --check` exits with 3 if
+//! a server would refuse the import.
 
 mod import_check;
 mod inspection;
@@ -84,7 +85,8 @@ fn store_config(dir: PathBuf, key_file: Option<PathBuf>) -> BackupConfig {
     config
 }
 
-/// The last line of `list` and `check`. `restorable` is the revision that a restore would reach, or the reason why it would fail.
+/// The last line that `backup list` and `backup check` print. `restorable` is the revision that a restore would reach, or the reason why it
+/// would fail.
 fn verdict(restorable: &Result<i64, String>) -> String {
     match restorable {
         Ok(revision) => format!("restorable: `quorate restore --latest` reaches revision {revision}\n"),
@@ -115,7 +117,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
     let cluster = Cluster::find(source)?;
     let mut config = store_config(dir, key_file);
     config.keep = keep;
-    // If there is no key file although one of these variables is set, that variable must be empty.
+    // A variable that is set but has yielded no key file can only be empty.
     for name in ["KV_BACKUP_KEY_FILE", "ETCD_BACKUP_KEY_FILE"] {
         if config.key_file.is_none() && std::env::var_os(name).is_some() {
             tracing::warn!("{name} is empty, so it does not encrypt the backup");
@@ -249,7 +251,8 @@ fn as_table(listing: &Listing) -> String {
         let cluster = cluster(backup).unwrap_or_else(|| "unknown".into());
         let created = time(*created);
         let soundness = soundness(&backup.soundness);
-        // A missing cluster id means that the header is unreadable. With a readable header, the cluster had no timeline yet.
+        // A backup without a timeline either predates its cluster's first timeline ("none"), or has an unreadable header ("unknown"). In
+        // the second case the cluster id is missing too.
         let timeline = timeline(backup).unwrap_or_else(|| if backup.cluster_id.is_some() { "none" } else { "unknown" }.into());
         let _ =
             writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  timeline {timeline}  {soundness}");

@@ -1,7 +1,7 @@
-//! A locked directory whose files are read and written through its descriptor.
+//! A node's locked data directory. Its files, which hold the node's identity, are read and written through the directory's descriptor.
 //!
-//! The path may start to refer to another directory at any moment, for example when a disk is mounted late. A write by path would then
-//! replace another node's identity.
+//! The path may start to refer to another directory at any moment, for example when a disk is mounted late. A write by path could then
+//! overwrite the identity of the node that owns that other directory.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -35,6 +35,8 @@ impl LockedDir {
         &self.path
     }
 
+    /// Checks that the path still leads to the locked directory.
+    ///
     /// # Errors
     /// `Failed` if the path leads to another directory, or nowhere.
     pub fn check_in_place(&self) -> Result<()> {
@@ -67,7 +69,7 @@ impl LockedDir {
     /// Replaces a file atomically and durably.
     ///
     /// # Errors
-    /// `Io`; `Failed` if a restart would not find the file.
+    /// `Io`; `Failed` if the path no longer leads to this directory, because a restart would then not find the file.
     pub fn write(&self, name: &str, content: &[u8]) -> Result<()> {
         self.check_in_place()?;
 

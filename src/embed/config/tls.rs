@@ -1,5 +1,7 @@
 //! Checks the settings for certificates, plain text and users against each other; `security.rs` reads the files. Also derives the older
 //! tokens that a node accepts, and the TLS settings of its server's ports.
+//!
+//! Nodes take their certificates either from files, or from the cluster's *own CA*, which issues them to nodes that know the token.
 
 use std::path::PathBuf;
 
@@ -9,6 +11,7 @@ use crate::config::TransportSecurity;
 use crate::config::tls::FileNames;
 use crate::error::Result;
 
+/// The variables that name the TLS files: of the nodes, of their peer ports, and of the client for an external etcd.
 pub(in crate::embed) const NODES: FileNames = FileNames { ca: "KV_TLS_CA", cert: "KV_TLS_CERT", key: "KV_TLS_KEY" };
 pub(in crate::embed) const PEERS: FileNames = FileNames { ca: "KV_PEER_TLS_CA", cert: "KV_PEER_TLS_CERT", key: "KV_PEER_TLS_KEY" };
 pub(in crate::embed) const ETCD: FileNames = FileNames { ca: "TLS_ETCD_CA", cert: "TLS_ETCD_CLIENT_CERT", key: "TLS_ETCD_CLIENT_KEY" };
@@ -53,6 +56,7 @@ pub(super) fn validate(config: &EmbedConfig) -> Result<()> {
     }
 }
 
+/// The checks for `KV_BACKEND=etcd`.
 fn validate_etcd(config: &EmbedConfig) -> Result<()> {
     let files = &config.etcd_tls;
     check_pair(ETCD, files)?;
@@ -80,6 +84,7 @@ fn validate_etcd(config: &EmbedConfig) -> Result<()> {
     }
 }
 
+/// The checks for `KV_BACKEND=embedded`.
 fn validate_nodes(config: &EmbedConfig) -> Result<()> {
     let first = |names, files| set(names, files).next().map(|(name, _)| name);
     if let Some(name) = first(ETCD, &config.etcd_tls) {
@@ -150,7 +155,8 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
 
 /// The tokens that are accepted beside the current one:
 /// - The previous token, during a rotation.
-/// - The `former` reading of either token. Earlier releases did not clean up a setting's text, and so may have read another secret from it.
+/// - The `former` reading of the current and of the previous token. Earlier releases kept the quotes and whitespace around a setting, and
+///   so may have read another secret from the same text.
 ///
 /// If the cluster requires TLS from its own CA, tokens below `TOKEN_BYTES_MIN` are left out, because none of its nodes can be using them.
 pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
@@ -162,6 +168,7 @@ pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
 /// The TLS settings of the client port and the peer port (the two *planes*) of the node's server. The node sets the files,
 /// `client_cert_auth` and, with the cluster's own CA, `auto_tls`. The other settings come from the host's server configuration.
 pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecurity) {
+    // `set` is the host's configuration of the port.
     let plane = |files: TlsFiles, set: &TransportSecurity| TransportSecurity {
         client_cert_auth: files.ca.is_some(),
         cert_file: files.cert,

@@ -1,4 +1,4 @@
-//! Checks the server's first byte, to explain why a server does not respond in HTTP/2.
+//! Checks the *greeting*, the first byte that a client receives from a server, to explain why the server does not respond in HTTP/2.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -25,7 +25,7 @@ pub(super) struct GreetingCheck {
     stream: Box<dyn ByteStream>,
     /// Advice for when the server expects TLS; `None` if the connection already uses TLS.
     tls_hint: Option<&'static str>,
-    /// Receives the result; `None` once it has been sent.
+    /// The channel for the result. `Some` only until the first read completes.
     greeted: Option<Arc<watch::Sender<Greeting>>>,
 }
 
@@ -49,9 +49,9 @@ impl GreetingCheck {
         }
     }
 
-    /// A server that rejects the connection sends the reason and stops reading. Write errors are therefore ignored until the first read,
-    /// which then fails with that reason or with EOF. `all` is the result to report in place of an error, as if everything had been
-    /// written.
+    /// Until the first read completes, replaces a write error with `all`, the result of a complete write. A server that rejects the
+    /// connection sends the reason and stops reading. A write error would hide that reason, whereas the first read fails with the reason or
+    /// with EOF.
     fn ignore_before_greeting<T>(&self, written: io::Result<T>, all: T) -> io::Result<T> {
         if self.greeted.is_some() { Ok(written.unwrap_or(all)) } else { written }
     }

@@ -25,7 +25,7 @@ struct PinKey {
 #[derive(Default)]
 struct Holders {
     count: usize,
-    /// The value of [`Pins::steps`] when one of these pins last validated a step; 0 if none has.
+    /// The sequence number, from [`Pins::steps`], of the latest step that one of these pins has validated; 0 if there is none.
     last_step: u64,
 }
 
@@ -103,8 +103,8 @@ impl Pin {
         Pin::new(&self.store, PinKey { is_revocable: true, ..self.key })
     }
 
-    /// Returns the outcome of a read's step, unless the pin has been revoked: a compaction may then have removed records that the step
-    /// needed. Also records that the read is making progress.
+    /// Records that a read has made a step, and passes the step's `outcome` through. Fails instead if the pin has been revoked, because a
+    /// compaction may then have removed records that the step needed.
     ///
     /// # Errors
     /// `Compacted`, or the read's own error.
@@ -154,8 +154,8 @@ impl Store {
     /// Whether a requested compaction cannot proceed until a pinned read ends.
     pub fn is_compaction_blocked(&self) -> bool {
         let done = self.compaction_done();
-        // The revision of the last requested compaction is beyond that of the last completed one, and a pin does not allow compacting even
-        // one revision further.
+        // `revisions().1` is the revision of the last requested compaction, and `done` that of the last completed one. The request is
+        // blocked if a pin does not allow compacting even one revision beyond `done`.
         self.revisions().1 > done && self.is_held(done + 1)
     }
 
@@ -173,7 +173,7 @@ impl Store {
         counts.iter().take_while(|(key, _)| key.at < upto).map(|(_, holders)| holders.last_step).max().unwrap_or(0)
     }
 
-    /// The number of reads that have pinned a revision.
+    /// The number of reads that hold a pin, not counting revoked pins.
     pub fn open_reads(&self) -> usize {
         lock(&self.pins.counts).values().map(|holders| holders.count).sum()
     }

@@ -1,9 +1,9 @@
 //! An in-memory [`Store`] that replicates a subset of another store's keys, with their original revisions.
 //!
-//! A *mirror*, which is a client's local copy of some keys, keeps its data in a replica. The replica starts from a [listing](loader) of the
-//! keys, and is treated as compacted at the listing's revision. It then applies the events of the source store. Its history has gaps at the
-//! revisions that wrote only other keys. Ranges and watches work on a replica as they do on a member's store. A read of a single key tries
-//! a [hash table](current) first.
+//! A *mirror*, which is a client's local copy of some keys, keeps its data in a replica. The replica starts from a [listing](loader), which
+//! has the keys and their values at one revision, and is treated as compacted at the listing's revision. It then applies the events of the
+//! source store. Its history has gaps at the revisions that wrote only other keys. Ranges and watches work on a replica as they do on a
+//! member's store. A read of a single key tries a [hash table](current) first.
 //!
 //! # Invariants
 //! - A replica has a memory limit, which its live key-value pairs may use up. The history and the hash table each use at most half of the
@@ -86,7 +86,7 @@ impl Replica {
         lock(&self.sizes).live
     }
 
-    /// The value that [`bytes`](Self::bytes) would have after one revision's changes.
+    /// The value that [`bytes`](Self::bytes) would have after one revision's changes. A change with version 0 is a deletion.
     ///
     /// # Errors
     /// Fails only if the in-memory history has a bug.
@@ -164,12 +164,13 @@ impl Sizes {
         self.limit.saturating_sub(self.live) / 2
     }
 
-    /// If the history is too long, drops its oldest revisions from this account, and returns the revision at which to compact the store.
+    /// If the history is too long, removes its oldest revisions from `history` and `superseded`, and returns the revision at which to
+    /// compact the store.
     fn trim(&mut self) -> Option<i64> {
         let bytes_max = self.spare_share().clamp(HISTORY_BYTES_MIN, HISTORY_BYTES_MAX);
         let exceeds =
             |sizes: &Sizes, divisor| sizes.history.len() > HISTORY_REVISIONS_MAX / divisor || sizes.superseded > bytes_max / divisor;
-        // The divisor is 1 for the first revision, and 2 afterwards: trimming starts above the limits, and continues down to half of them.
+        // Trimming starts when a full limit is exceeded (divisor 1), and then continues down to half of the limits (divisor 2).
         let mut compacted = None;
         while exceeds(self, if compacted.is_some() { 2 } else { 1 }) {
             let (revision, bytes) = self.history.pop_front()?;

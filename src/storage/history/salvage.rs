@@ -1,6 +1,7 @@
 //! Reads the provably intact records and meta values of a damaged history, and determines which revisions are lost.
 //!
-//! Each record has a checksum of its own, which covers its revision, so the intact records of a damaged block are found too. A lost record
+//! A *value* is anything that sled stores under a key, such as a block of records or a named meta value. Each value has a checksum. Each
+//! record also has a checksum of its own, which covers its revision, so the intact records of a damaged block are found too. A lost record
 //! lies between its intact neighbours. The *manifest* stores the expected counts and a digest of all values, so it shows how many records
 //! are lost, and whether a loss has gone unnoticed. *Dead* records, which a compaction has removed, do not count as lost.
 //!
@@ -9,7 +10,7 @@
 //! the range. In this example, the record at 9 is the first write of its transaction:
 //!
 //! ```text
-//! revision   5 intact   (unreadable)   9 intact        lost: 5..=8, because the record may be a later write of revision 5
+//! revision   5 intact   (unreadable)   9 intact        lost: 5..=8, because the unreadable record may be a later write of revision 5
 //! ```
 
 use std::collections::BTreeMap;
@@ -50,7 +51,7 @@ pub(crate) struct DamagedHistory {
     manifest: Manifest,
     /// The totals of the values read so far, to be compared with the manifest at the end.
     found: Totals,
-    /// Whether a value's checksum is unknown, so that the digest cannot be compared.
+    /// Whether a value has failed its checksum. Its share of the digest is then unknown, so that the digest cannot be compared.
     has_damaged_value: bool,
     /// The closed ranges of lost revisions, ascending.
     revisions: Vec<RangeInclusive<i64>>,
@@ -88,6 +89,7 @@ impl DamagedHistory {
         let mut from = Revision::default();
         let mut skip = 1;
         while from.main <= newest {
+            // Find the next block. A block's key is the revision of its first record.
             match self.store.first(&Key::Block(from).encode(), &keys::range(tag::BLOCK).1) {
                 Ok(Some((key, value))) if let Some(Key::Block(first)) = Key::decode(&key) => {
                     self.read_block(first, &value, newest, visit)?;
@@ -134,7 +136,7 @@ impl DamagedHistory {
         metas
     }
 
-    /// Verifies a value and adds it to the digest. Returns it without its checksum.
+    /// Verifies a value and adds it to the digest. Returns the value without its checksum, or `None` if it is damaged.
     fn verified(&mut self, key: &[u8], value: &Bytes) -> Option<Bytes> {
         let verified = block::verify_checksum(key, value);
         self.has_damaged_value |= verified.is_none();

@@ -1,8 +1,8 @@
 //! The format of a segment: its header, its frames, the records in them, and the decoder that verifies a file.
 //!
-//! A *segment* is one file of the Raft log. A *frame* is a group of *records* that is written with one durable write. Segments and frames
-//! are numbered separately, and each header holds its own `sequence`. A frame is written only after the previous one is durable, so only
-//! the last frame can be *torn*, that is, partly written at a crash.
+//! A *segment* is one file of the Raft log. A *frame* is a group of *records* that is written with one durable write. The `sequence` in a
+//! segment's header numbers the segments. That in a frame's header numbers the frames, continuing across segments. A frame is written only
+//! after the previous one is durable, so only the last frame can be *torn*, that is, partly written at a crash.
 //!
 //! All numbers are little-endian; every checksum is CRC-32C.
 //!
@@ -448,9 +448,9 @@ pub fn decode_segment<'a>(
     Ok(scan)
 }
 
-/// Finds a header in `rest` that can only have been written after frame `next` was durable: that of a later frame, or of the mark of frame
-/// `next` or a later one. Any header with a sequence number of at least `next` counts, except that of frame `next` itself at offset 0,
-/// which may be a torn write. Only headers are checked, which keeps the search linear.
+/// Finds a header in `rest` that proves that frame `next` was once durable, and returns it with its offset. Any header of a frame or a mark
+/// counts if its sequence number is at least `next`. The exception is that of frame `next` itself at offset 0, which may be a torn write.
+/// Only headers are checked, which keeps the search linear.
 fn later_frame(rest: &[u8], salt: u64, next: u64) -> Option<(usize, FrameHeader)> {
     (0..rest.len()).step_by(ALIGN).find_map(|at| {
         let header = frame_header(rest.get(at..)?, salt)?;

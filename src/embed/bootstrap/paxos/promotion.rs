@@ -1,17 +1,18 @@
-//! Promotion: how a client becomes a server. A server of its cluster promotes it, and it becomes a server at its next start.
+//! Promotion: how a client node becomes a server. The client stores the promotion that a server of its cluster sends. From its next start
+//! it runs as a server, at first without a vote. Once it is a voter, it stores its new role.
 //!
 //! ```text
 //! client --Enlist{member 7}--> on disk: promoted as 7 --next start--> a server without a vote --it votes--> on disk: a server
 //!                                                     `-- member 7 was removed meanwhile --> a client again
 //! ```
 //!
-//! Variants, messages and `kv-state.json` keep the term of release 0.1.0, *enlist*.
+//! Variants, messages and `kv-state.json` say *enlist* for promote, as release 0.1.0 did.
 //!
 //! # Invariants
 //! - Promotion neither bootstraps nor joins a cluster. A node refuses promotion if it has no cluster or belongs to a different cluster.
-//! - A promoted client remains a client until its next start. A supervised node restarts by itself.
-//! - A promotion is replaced only by a promotion with a higher Raft log index. A client that receives a replayed old promotion considers
-//!   itself promoted until its next start, when it discovers that the member was removed.
+//! - A promoted client remains a client until its next start. A node that runs under `Node::supervise` restarts by itself.
+//! - A promotion is replaced only by a promotion with a higher Raft log index. A client without a promotion accepts even a replayed old
+//!   one. It then considers itself promoted until its next start, when it discovers that the member was removed.
 
 use super::{ClusterView, Effect, NodeResponse, NodeStanding, NodeState, PaxosNode, PromotionGrant, Role};
 
@@ -29,7 +30,7 @@ impl PaxosNode {
         self.serves
     }
 
-    /// The response to `Present`, from a node that belongs to a cluster.
+    /// Answers `Present`, the request for this node's identity and its view of its cluster. Does nothing if the node has no cluster.
     pub(super) fn present_member(&self) -> Vec<Effect> {
         let Some((role, known)) = self.bound() else { return Vec::new() };
         let standing = match role {
@@ -37,12 +38,12 @@ impl PaxosNode {
             Role::Client if self.promotion().is_some() => NodeStanding::Enlisted,
             Role::Client => NodeStanding::Client,
         };
-        // Tickets are random, so this pure logic leaves it to the peer port to fill one in.
+        // The ticket, which the next `Order` request needs, is random. This logic is deterministic, so the peer port fills it in.
         let response = NodeResponse::Present { who: self.me.clone(), standing, known: known.clone(), ticket: 0 };
         vec![Effect::Answer(response)]
     }
 
-    /// Handles a promotion request from a server whose view of the cluster is `theirs`.
+    /// Handles a promotion request from a server whose view of the cluster is `theirs`. Does nothing if this node has no cluster.
     pub(super) fn promote(&mut self, theirs: &ClusterView, promotion: &PromotionGrant) -> Vec<Effect> {
         let who = self.me.node;
         let Some((role, ours)) = self.bound() else { return Vec::new() };
@@ -54,18 +55,21 @@ impl PaxosNode {
             return vec![Effect::Answer(NodeResponse::Enlisted { who })];
         }
 
+        // `since` is the Raft log index of a promotion.
         let is_outdated = before.is_some_and(|before| before.since >= promotion.since);
         if !is_same_cluster || role == Role::Server || is_outdated {
-            // `Bound` is the refusal.
+            // Refuse by answering `Bound`, with this node's own view.
             return vec![Effect::Answer(NodeResponse::Bound { who, known: ours.clone() })];
         }
 
+        // Store the newer of the two views, but do not adopt a view without servers.
         let newer = if ours.as_of < theirs.as_of && !theirs.servers.is_empty() { theirs } else { ours };
         self.state = NodeState::Enlisted { known: newer.clone(), grant: promotion.clone() };
         vec![Effect::Save(self.state.clone()), Effect::Answer(NodeResponse::Enlisted { who })]
     }
 
-    /// Handles this node becoming a voter after its promotion: from now on it is an ordinary server.
+    /// Records that this promoted node has become a voter, and so an ordinary server. Does nothing unless the node has restarted since its
+    /// promotion.
     pub fn votes(&mut self) -> Vec<Effect> {
         let NodeState::Enlisted { known, .. } = &self.state else { return Vec::new() };
         if !self.serves {
