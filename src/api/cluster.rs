@@ -1,4 +1,4 @@
-//! The Cluster service: lists and changes the members. Any member accepts changes; see [`members`](crate::member::membership).
+//! The Cluster service: lists and changes the members. Any member accepts changes; see [`membership`](crate::member::membership).
 //!
 //! This module also decides which methods of the client port a learner serves.
 
@@ -23,7 +23,7 @@ impl Api {
         let membership = applied.membership();
         let known = lock(&self.member.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
-            // A member publishes its name and client URLs through the log. Until it has, use those in Raft's membership.
+            // A member publishes its name and client URLs through the log. Until it has done so, use those in Raft's membership.
             let (name, client_urls) = match known.attributes(id) {
                 // Prefer this member's current settings, because they may change across restarts.
                 _ if id == self.member.identity.member_id => (&self.member.identity.name, &self.info.client_urls),

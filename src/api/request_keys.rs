@@ -25,7 +25,7 @@ impl RequestKeys {
         RequestKeys { key: key.clone(), range_end: range_end.clone() }
     }
 
-    /// The keys of an encoded request to the method with this name.
+    /// The keys of an encoded request to the method with this name. Empty if the request cannot be decoded.
     pub fn decode(method: &str, message: Bytes) -> RequestKeys {
         // A long request has so many fields that decoding all of it again would block this thread. Decode only the first operation of a
         // Txn; any other long request is reported without keys.
@@ -51,7 +51,8 @@ impl RequestKeys {
         keys.unwrap_or_default()
     }
 
-    /// The keys of the first operation, or else of the first comparison.
+    /// The keys of the first operation of `success`, or else of `failure`, or else of the first comparison. If that operation is a Txn, the
+    /// same rule applies to it.
     pub fn of_txn(mut txn: &TxnRequest) -> RequestKeys {
         loop {
             match txn.success.iter().chain(&txn.failure).find_map(|operation| operation.request.as_ref()) {

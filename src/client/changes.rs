@@ -5,8 +5,8 @@
 //! listing and the remembered pairs.
 //!
 //! # Invariants
-//! - Applying the batches in order to an empty map yields, after each batch, the keys at one revision. The exception is a value that cannot
-//!   be decoded, for which the last valid one stays.
+//! - Applying the batches in order to an empty map yields, after each batch, the keys at one revision. The exception is a key whose value
+//!   cannot be decoded: it keeps its last valid value, if any.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -163,7 +163,7 @@ impl<T> Reflector<T> {
     fn put(&mut self, kv: &KeyValue, changes: &mut Vec<Change<T>>) {
         match self.known.get(&kv.key) {
             Some(known) if known == kv => return,
-            // The key was deleted and created again between two listings.
+            // The key was deleted and created again between two listings, so report it as removed, and then as added.
             Some(known) if known.create_revision != kv.create_revision => changes.extend(self.remove(&kv.key)),
             _ => {}
         }

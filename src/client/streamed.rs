@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 pub(super) trait ItemSource: Send + 'static {
     type Item: 'static;
 
-    /// Must be cancel-safe, and keep its progress when it is cancelled.
+    /// The next item, or `None` at the end. Must be cancel-safe, and keep its progress when it is cancelled.
     fn next_item(&mut self) -> impl Future<Output = Result<Option<Self::Item>>> + Send;
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Streamed<S: ItemSource> {
     pending: InFlight<Result<Option<S::Item>>>,
     /// Set while `poll_next` has a call pending.
     waker: Option<Waker>,
-    /// Set after `Stopped`, which a source would return forever.
+    /// Set once `poll_next` has yielded `Stopped`. The stream then ends, because the source would return that error forever.
     has_stopped: bool,
 }
 

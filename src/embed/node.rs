@@ -25,7 +25,7 @@ use crate::runtime::relay::Relay;
 use crate::telemetry::metrics::Metrics;
 use crate::util::sync::lock;
 
-/// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits
+/// Threads for resolving names and checking certificate files. They form one pool with the [backup threads](backups::THREADS); work waits
 /// when the whole pool is busy.
 const BLOCKING_THREADS: usize = 4;
 
@@ -214,7 +214,7 @@ impl Node {
         self.relays.endpoints.subscribe()
     }
 
-    /// Whether the store can be written, and read, as it changes.
+    /// A receiver that says whether the store can currently be read and written.
     pub fn availability(&self) -> watch::Receiver<Availability> {
         self.relays.availability.subscribe()
     }
@@ -336,8 +336,8 @@ impl Node {
     }
 
     /// Moves this node's vote to the best eligible client, before maintenance or removal, and returns when the node is no longer a server.
-    /// A supervised node continues as a client; an unsupervised node reports [`Error::Removed`] in [`stopped`](Self::stopped), and becomes
-    /// a client at its next start. A drained node is not promoted until its host starts it again.
+    /// A supervised node continues as a client. An unsupervised node stops, so that [`stopped`](Self::stopped) returns [`Error::Removed`],
+    /// and becomes a client at its next start. A drained node is not promoted until its host starts it again.
     ///
     /// # Errors
     /// As [`grow`](Self::grow); `OutcomeUnknown` if the node is still a server after [`EmbedConfig::promote_timeout`].
@@ -384,8 +384,8 @@ impl Node {
         }
     }
 
-    /// Returns when the node has stopped on its own, or was shut down. The node stops when an operator removes it or its server stops.
-    /// However, a [supervised](Self::supervise) node continues without its server if the cluster has other servers.
+    /// Returns when the node has stopped on its own, or was shut down. It stops on its own if an operator removes the node, or if its
+    /// server stops. However, a [supervised](Self::supervise) node continues without its server if the cluster has other servers.
     ///
     /// # Errors
     /// The error that stopped the node, such as [`Error::Removed`]. The [availability](Self::availability) shows it, too. The node is no

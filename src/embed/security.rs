@@ -17,8 +17,8 @@
 //! usages.
 //!
 //! # Invariants
-//! - A node with certificates never talks to another node in plain text, except with `KV_TLS_MODE=prepare`. That mode is the only way for a
-//!   running cluster to change its kind of transport, and it has no effect once the move is finished.
+//! - A node with certificates never talks to another node in plain text, except with `KV_TLS_MODE=prepare`. That mode moves a running
+//!   cluster from plain text to TLS, which is the only possible change of transport. It has no effect once the move is finished.
 //! - The files are read when the node starts, before anything else, and again when they change. Errors name the variable.
 
 use std::path::PathBuf;
@@ -45,7 +45,7 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Security {
     /// Connects to the peer ports of other nodes.
     pub dialer: Dialer,
-    /// Accepts connections on the node's own peer port, while it runs no server.
+    /// Accepts TLS connections on the node's own peer port, while it runs no server. `None` if the node has no certificates.
     pub acceptor: Option<Acceptor>,
     /// The options for clients of the store.
     pub options: RemoteOptions,
@@ -147,7 +147,7 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
         tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
         config.tls_mode = TlsMode::Required;
         config.plaintext = false;
-        // Recompute the tokens that are accepted beside the current one: once TLS is required, short ones are left out.
+        // Recompute the tokens that are accepted beside the current one: once TLS is required, those below a minimum length are left out.
         security.dialer.older_tokens = older_tokens(config);
     }
     is_stale
@@ -156,7 +156,7 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
 /// Checks that the configuration fits the transport of the node's cluster. `has_key` means that the node has used the cluster's own CA.
 ///
 /// # Errors
-/// `Config` if the node could not reach any of the servers that it knows.
+/// `Config` if, with this configuration, the node could reach none of the servers that it knows.
 pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: bool) -> Result<()> {
     // The servers that the node knows: those of its cluster or, during the bootstrap, the founders in the proposal that it has accepted.
     let servers = match state {

@@ -14,8 +14,8 @@
 //! A background task removes the files of abandoned transfers, and of replaced stores once their last reader is gone.
 //!
 //! # Invariants
-//! - There is at most one snapshot file. A new attempt, or a leader of a later term, replaces it. No snapshot starts while another is being
-//!   installed.
+//! - There is at most one snapshot file. A snapshot with a new id replaces it, unless that one comes from a leader of an earlier term. No
+//!   snapshot starts while another is being installed.
 //! - The current state is not touched until openraft has accepted the snapshot; see [`build`](crate::raft::transfer::build).
 //! - Disk work runs on the blocking pool in bounded steps, except for the last step, which loads the new store as at startup.
 
@@ -99,7 +99,7 @@ impl SnapshotReceiver {
         Arc::new(SnapshotReceiver { ctx, fitness, incoming: Mutex::new(None), offered: Default::default(), fetching: Mutex::default() })
     }
 
-    /// Whether a snapshot is being installed.
+    /// Whether a snapshot is being installed. Does not wait: the result is false while another call holds `incoming`.
     pub fn is_installing(&self) -> bool {
         self.incoming.try_lock().is_ok_and(|incoming| incoming.as_ref().is_some_and(IncomingSnapshot::is_installing))
     }
@@ -109,7 +109,8 @@ impl SnapshotReceiver {
         self.is_installing() || lock(&self.offered).is_some_and(|at| at.elapsed() < OFFER_TIMEOUT)
     }
 
-    /// Stores a chunk of a snapshot.
+    /// Stores a chunk of a snapshot, if it is the next one and intact. The response has the number of bytes stored so far, or the reason
+    /// for a refusal.
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { refused: reason, ..PutSnapshotResponse::default() });
@@ -267,7 +268,8 @@ impl SnapshotReceiver {
         let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
 
-        // The new store is the current one only if openraft has installed the snapshot. Otherwise `retire` leaves it to `release_unused`.
+        // The new store is the current one only if openraft has installed the snapshot. Otherwise retire it, so that `release_unused`
+        // removes it.
         if machine.current.is(&store) {
             tracing::info!(entry = last.index, took = ?machine.now().saturating_sub(began), "installed a snapshot");
         } else {

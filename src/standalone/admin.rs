@@ -1,6 +1,6 @@
 //! The commands `quorate cluster shrink` and `quorate cluster recover`.
 //!
-//! They take a member's settings, and call the peer ports. So they need the cluster's token, but neither a password nor a quorum.
+//! They take a member's settings, and call the peer ports. So they need `initial-cluster-token`, but neither a password nor a quorum.
 //!
 //! The *listed* members are those in the command's `initial-cluster`. A *survey* sends the same request to all members that are known. The
 //! request may carry an `Order`; without one, it only asks for each process's state. An answer has a *profile*, a description of the
@@ -90,8 +90,8 @@ impl ClusterAdmin {
         answers
     }
 
-    /// Fails if an unlisted member in the membership `peers` has the name of a listed member whose URLs are not in that membership. Such a
-    /// list is treated as a typo in the URL, not as an order to remove the member. (`is_among` compares URLs only.)
+    /// Fails if the list has a wrong URL for a member: the name is in both the list and the membership `peers`, but neither URL is in the
+    /// other of the two. That is treated as a typo, not as an order to remove the member. (`is_among` compares URLs only.)
     fn check_urls(&self, peers: &[Peer]) -> Result<(), String> {
         for peer in peers.iter().filter(|peer| !peer.is_among(&self.listed)) {
             if let Some(listed) = self.listed.iter().find(|listed| listed.name == peer.name && !listed.is_among(peers)) {
@@ -110,7 +110,7 @@ impl ClusterAdmin {
         let mut barred = Vec::new();
         let outcome = self.remove_unlisted(allows_unreachable, &mut barred).await;
         if outcome.is_err() && !barred.is_empty() {
-            // Lift the bar, by sending a list that has the barred members too.
+            // `remove_unlisted` has barred members from joining. Lift that bar by sending a list that has them too, without a removal.
             barred.extend_from_slice(&self.listed);
             self.survey(Some(Order::Shrink(Shrink { listed: barred, remove: false }))).await;
         }
@@ -164,8 +164,8 @@ impl ClusterAdmin {
             let knows_unlisted = has_ever_had_unlisted || answers.len() != self.listed.len();
             let allows_silence = allows_unreachable && !knows_unlisted;
 
-            // Three cases: a member has reported a membership; no member has, and the command may succeed anyway, because all processes are
-            // without data (`Empty`) or silence is allowed; or no member has, and the command keeps waiting.
+            // If a member has reported a membership, work towards the list. Otherwise succeed if all processes are without data (`Empty`),
+            // or if silence is allowed and has lasted long enough. In any other case, keep waiting.
             obstacle = if let Some(newest) = newest {
                 self.check_urls(&newest.membership)?;
                 let has_unlisted = newest.membership.iter().any(|peer| !peer.is_among(&self.listed));

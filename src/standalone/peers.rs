@@ -44,7 +44,8 @@ impl Answer {
 
     /// The profile of a member with data: the facts about its cluster that [recovery](crate::recovery) compares. A member that runs release
     /// 0.1.4, or without `auto`, sends no profile. A stand-in is then built from its `predecessors`, the clusters that its cluster
-    /// replaces, unless the member is *blank*: it has yet to receive an entry that could hold a write.
+    /// replaces. There is no stand-in, and the result is `None`, if the member is not running or is *blank*: it has yet to receive an entry
+    /// that could hold a write.
     pub fn profile(&self) -> Option<ServerProfile> {
         self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
@@ -53,7 +54,7 @@ impl Answer {
         })
     }
 
-    /// Whether the process knows a member other than itself at one of these URLs, from its `initial-cluster` or from its membership.
+    /// Whether the answering process has another member at one of these URLs in its `initial-cluster` or in its membership.
     pub fn lists(&self, urls: &[String]) -> bool {
         let members = self.running().into_iter().flat_map(|member| &member.membership);
         self.details.listed.iter().chain(members).any(|peer| peer.is_at(urls) && !peer.is_at(&self.peer.peer_urls))
@@ -100,9 +101,9 @@ pub(super) fn listed(config: &Config) -> Vec<Peer> {
     members.into_iter().map(|(name, urls)| Peer { name, peer_urls: urls.iter().map(Url::to_string).collect(), ..Peer::default() }).collect()
 }
 
-/// Whether the tokens of two processes show that they belong to different deployments. `token_digests` holds a digest of each one's
-/// `initial-cluster-token`. Members of the same cluster are never strangers, even if their tokens differ. A digest of 0, as from a
-/// `quorate cluster` command or from releases up to 0.1.5, matches any token.
+/// Whether the tokens of two processes show that they belong to different deployments. `own` and `theirs` are their profiles, and
+/// `token_digests` holds a digest of each one's `initial-cluster-token`. Members of the same cluster are never strangers, even if their
+/// tokens differ. A digest of 0, as from a `quorate cluster` command or from releases up to 0.1.5, matches any token.
 pub(super) fn is_stranger(own: Option<&ServerProfile>, theirs: &ServerProfile, token_digests: [u64; 2]) -> bool {
     let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
     !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]
@@ -133,7 +134,8 @@ impl Caller {
         answer
     }
 
-    /// Calls the first URL of a member that accepts a connection.
+    /// Calls a member at the first of its URLs that accepts a connection. Each connection may take [`ANSWER_TIMEOUT`], and the call
+    /// `limit`.
     ///
     /// # Errors
     /// The member's refusal, or the reason why it cannot be reached.

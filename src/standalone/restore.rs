@@ -15,7 +15,8 @@ use crate::recovery::server_dir::ServerDir;
 use crate::runtime::environment;
 use crate::storage::files;
 
-/// Completes `options`, so that they restore this member as the sole member of the new cluster.
+/// Completes `options` with this member's name and peer URLs. Unless `options` has an `initial_cluster`, this is the new cluster's sole
+/// member.
 fn of_member(config: &Config, options: RestoreOptions) -> RestoreOptions {
     RestoreOptions {
         name: config.name.clone(),
@@ -64,6 +65,7 @@ impl Staging for MemberStaging {
 
     fn restore(&self, file: &Path, _: Option<&RestorePoint>, options: RestoreOptions, takeover: &Takeover) -> Result<ServerDir> {
         let options = of_member(&self.0, RestoreOptions { data_dir: self.path(), rejoin: false, ..options });
+        // `options.data_dir` is the temporary directory, and the `Destination` is the member's final one.
         backup::restore_as(file, &options, Destination { data_dir: &self.0.effective_data_dir(), is_embedded: false }, takeover)?;
         Ok(ServerDir { name: RECOVERING.into(), path: self.path(), wal_dir: None })
     }

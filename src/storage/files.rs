@@ -66,8 +66,8 @@ pub(crate) async fn when_unlocked<T>(open: impl FnMut() -> Result<T>) -> Result<
     when_unlocked_unless(|| false, open).await
 }
 
-/// As [`when_unlocked`], but stops retrying once `given_up` returns true. Otherwise an abandoned start could lock the directory ahead of
-/// the next server, or create it again after the host has removed it.
+/// As [`when_unlocked`], but stops retrying once `given_up` returns true. An abandoned start that kept retrying could lock the directory
+/// ahead of the next server, or create it again after the host has removed it.
 ///
 /// # Errors
 /// Those of `open`.
@@ -86,10 +86,10 @@ pub(crate) async fn when_unlocked_unless<T>(given_up: impl Fn() -> bool, mut ope
 }
 
 /// Like [`lock_dir`], but locks the directory itself instead of a file in it, so that the content can be renamed or removed while the lock
-/// is held.
+/// is held. On NFS, the lock excludes only the processes of this machine.
 ///
 /// # Errors
-/// `Locked`, `Io`. On NFS, the lock excludes only the processes of this machine.
+/// `Locked`, `Io`.
 pub(crate) fn lock_dir_itself(dir: &Path) -> Result<DirLock> {
     make_dir(dir)?;
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockExclusive, dir, dir)
@@ -289,7 +289,7 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// The disk space that the files in a directory take, in bytes.
+/// The disk space that a file takes, or all files at any depth in a directory, in bytes.
 pub(crate) fn allocated_bytes(path: &Path) -> Result<u64> {
     let meta = path.symlink_metadata().map_err(|err| Error::io("read the size of", path, err))?;
     if !meta.is_dir() {
@@ -439,7 +439,7 @@ pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, 
     list().map_err(|err| Error::io("list", dir, err))
 }
 
-/// Moves files into a directory. Creates the directory if needed, unless `paths` is empty.
+/// Moves files into a directory, without syncing the moves. Creates the directory if needed, unless `paths` is empty.
 ///
 /// # Errors
 /// `Io`.

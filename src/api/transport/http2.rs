@@ -7,9 +7,9 @@
 //! Each poll of the task takes several *turns*. A turn accepts the requests that have arrived, starts their calls, and polls the calls in
 //! flight.
 //!
-//! To *accept* a request is to take it out of h2. No request is accepted while the socket is full, or while the connection's memory for
-//! responses is used up (see `may_accept`). h2 goes on reading meanwhile, and buffers the requests. A *shortage* is the case in which the
-//! memory pool of all clients is the limit, rather than this connection's own share.
+//! To *accept* a request is to take it out of h2, and to *start* it is to create its call. Neither happens while the socket is full, or
+//! while the connection's memory for responses is used up (see `may_accept`). h2 goes on reading meanwhile, and buffers the requests. A
+//! *shortage* is the case in which the memory pool of all clients is the limit, rather than this connection's own share.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -74,7 +74,7 @@ const RESET_MEMORY: Duration = Duration::from_secs(5);
 /// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
-/// While a connection accepts no requests, it may always receive this many bytes. Beyond them, the requests that wait in h2 may be refused.
+/// While a connection accepts no requests, this many bytes of them may always wait in h2. Beyond that, they are refused if memory is short.
 const WAITING_BYTES_FREE: usize = 16 << 10;
 
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
@@ -92,8 +92,8 @@ const TURNS_MAX: usize = 8;
 /// sleeps at once. The connections of a thread take turns, so any number of busy-polled connections keeps only that one thread awake.
 const LINGER: Duration = Duration::from_micros(200);
 
-/// The outcome of a connection. The error is `Some` reason if the server closes the connection, and `None` if the socket or the peer has
-/// failed.
+/// The outcome of a connection: `Ok` for a clean close. The error is `Some` reason if the server closes the connection, and `None` if the
+/// socket or the peer has failed. `flush` and `count_waiting_requests` use only the error: their `Ok` means that the connection goes on.
 type Ended = Result<(), Option<CloseReason>>;
 
 struct Http2Connection {
@@ -293,8 +293,8 @@ impl Http2Connection {
     }
 
     /// Charges the memory pool for the requests that h2 buffers while the peer does not read its responses. Such a peer may keep them there
-    /// for ever. They are therefore charged to `Standing::Keys`, the part of the pool that also holds the requests of long-lived calls such
-    /// as watches. When that part is full, the waiting requests are refused, in a way that is safe to retry.
+    /// for ever. They are therefore charged to the part of the pool for long-lived memory, `Standing::Keys`, which also holds the requests
+    /// of calls such as watches. When that part is full, the waiting requests are refused, in a way that is safe to retry.
     fn count_waiting_requests(&mut self, cx: &mut Context<'_>) -> Ended {
         let received = self.usage.take_received();
         if self.usage.may_accept() {

@@ -17,7 +17,7 @@
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
 //! - Concurrent calls to one member share a single token request, so a member that hangs delays no login at another.
 //! - Each call remembers the [`TokenVersion`] that it was made with, so that a late rejection does not discard a newer token.
-//! - A rejected token is sent until it is replaced. A call without any token would run as the user in the client's certificate.
+//! - A rejected token is sent until it is replaced, because a call without any token would run as the user in the client's certificate.
 //! - The password and the token never appear in logs or errors.
 
 use std::sync::{Arc, Mutex};
@@ -217,7 +217,8 @@ impl AuthChannel {
         }
     }
 
-    /// Whether a read with the token hangs, while an anonymous read that is sent later gets an answer.
+    /// Whether a read with the token hangs, while an anonymous read that is sent later gets an answer. False if both hang until
+    /// [`CHECK_TIMEOUT`].
     async fn is_token_stalled(&self, socket: u64) -> bool {
         let request = RangeRequest::key("health").with_serializable(true).with_limit(1);
         let mut with_token = KvClient::new(self.clone());

@@ -11,13 +11,13 @@
 //! A node that has no cluster is *unbound*, and *greets* the entries of `JOIN`: it sends them `Hello`, to learn which nodes are there. The
 //! driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 //!
-//! *Records* are the DNS records of the names in `JOIN`. A *pool* is a name with records for several machines. The list is:
-//! - *open* if `JOIN` has a pool, or fewer entries than the desired number of servers. The list's entries are then the records that the
-//!   nodes see.
-//! - *fixed* otherwise, and applies as configured.
+//! The *list* holds the addresses that take part in the bootstrap, and is derived from `JOIN`. *Records* are the DNS records of the names
+//! in `JOIN`, and a *pool* is a name with records for several machines. The list is:
+//! - *open* if `JOIN` has a pool, or fewer entries than the desired number of servers. Its entries are then the records that the nodes see.
+//! - *fixed* otherwise. Its entries are then those of `JOIN`.
 //!
-//! With `KV_RESTORE=auto` the nodes restore their backup store instead of starting empty; the driver decides when and where, and another
-//! task does the work.
+//! With `KV_RESTORE=auto` the nodes restore their backup store instead of starting empty. The driver decides when to restore, and on which
+//! node; another task does the work.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -86,7 +86,7 @@ pub(crate) enum WaitCause {
 
 impl BootstrapProgress {
     /// Returns the progress for this state, or `None` if the node is unbound. An `Enlisted` node is a client that was promoted, and runs as
-    /// a server only from its next start on. `serves` means that this start has happened.
+    /// a server only from its next start on. `serves` is true if the node has restarted since its promotion.
     fn of(state: &NodeState, serves: bool) -> Option<BootstrapProgress> {
         Some(match state {
             NodeState::Unbound(_) => return None,
@@ -103,7 +103,7 @@ enum Input {
     Learn(ClusterView),
     /// See [`Driver::announced`].
     Announced(ClusterView),
-    /// A change of this node's role, and a channel that is signalled once the change is on disk.
+    /// A change of this node's role, and a channel for the result of saving it.
     Change(fn(&mut PaxosNode) -> Vec<Effect>, oneshot::Sender<Result<()>>),
 }
 
@@ -233,7 +233,7 @@ impl Driver {
         wait.await.map_err(|_| gone())
     }
 
-    /// Reports a cluster that has announced itself to this unbound node.
+    /// Passes on a cluster that this unbound node has learned of from a message of one of that cluster's nodes. The node may then join it.
     pub async fn announced(&self, known: ClusterView) {
         let _ = self.inputs.send(Input::Announced(known)).await;
     }
@@ -490,9 +490,9 @@ impl Core {
         // `staged` is the restored cluster, once it is complete on this node's disk.
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
-        // A node does not access the store if it is not known to be listed, may not bootstrap, or knows of a cluster to join. The node that
-        // is chosen to restore, the `builder`, begins once enough nodes are up. Until then it surveys the store like all others, and
-        // reports whether it can be chosen, which requires that it can found a cluster alone.
+        // A node accesses the store only if it is known to be listed, may bootstrap, and knows of no cluster to join. The node that is
+        // chosen to restore, the `builder`, begins once enough nodes are up. Until then it surveys the store like all others, and reports
+        // whether it can be chosen, which requires that it can found a cluster alone.
         let task = match &self.verdict {
             _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
             InitialState::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {

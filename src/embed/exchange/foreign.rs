@@ -2,7 +2,8 @@
 //!
 //! A restored cluster may replace earlier clusters. It is then their *successor*, and together they are a *family*. Two clusters of one
 //! family are handled by the [rule](crate::recovery::rule), which compares summaries of their logs and yields a verdict. A server's
-//! *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other.
+//! *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other, and `Join` that
+//! this node gives up its cluster for the other.
 //!
 //! If the rule leaves two clusters apart, but they have the same `JOIN` list and the younger one has started empty, the older cluster stops
 //! the younger one's writes. If the older cluster has no quorum, that block is a *claim*, which expires when the older cluster's servers
@@ -23,8 +24,8 @@ use crate::proto::node::Report;
 use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
-/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, which has sent `report` and its profile `theirs`, with the
-/// summary of its log. If this node is to join that cluster, records a departure, which ends the node's role.
+/// Applies the [rule](crate::recovery::rule) to another cluster, whose id is `cluster`. One of its nodes has sent `report`, and the profile
+/// `theirs`, which has the summary of its log. If this node is to join that cluster, records a departure, which ends the node's role.
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, report: &Report) -> Verdict {
     // A client only relays its server's log summary, which may be outdated. So a client's message counts only if the client's cluster
     // replaces this node's cluster, that is, has it in its family.
@@ -35,7 +36,7 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     }
 
     // A cluster that has restored itself from a copy of the other's backups, such as a staging cluster, only looks like a successor. The
-    // two are unrelated if they do not list each other, and the original's backup store has no backup of the restored cluster.
+    // two are unrelated if `are_listed_together` is false, and the original's backup store has no backup of the restored cluster.
     let are_listed = are_listed_together(&node.report(), report);
     if !are_listed && node.recovery.rebuilder.sources.is_foreign_self_restore(&own, theirs).await {
         return Verdict::Apart;
@@ -45,8 +46,9 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     let (verdict, leaves) = match node.recovery.arbiter() {
         Some(arbiter) => {
             let verdict = arbiter.meet(theirs, are_listed).await;
-            // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. The server then leaves
-            // too, unless it was restored by hand and its restore is already recorded as abandoned; `must_leave` is false then.
+            // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. The server then leaves, as
+            // for `Join`. `must_leave` makes one exception: a server that was restored by hand, and whose restore is already recorded as
+            // abandoned.
             (verdict, matches!(verdict, Verdict::Join(_) | Verdict::Abandon) && arbiter.must_leave())
         }
         None => {
@@ -98,9 +100,9 @@ pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
     }
 }
 
-/// Handles a node of another cluster. If the two clusters are of one family, the rule decides. If the other is an older cluster with the
-/// same JOIN list, this node's cluster becomes read-only. If the older cluster has a quorum, that lasts until an operator resumes the
-/// writes. Otherwise it lasts while the older cluster's servers are heard from.
+/// Handles a node of another cluster. If the two clusters are of one family, the rule decides. Otherwise, this node's cluster becomes
+/// read-only if it has started empty, and the other is an older cluster with the same JOIN list. That lasts until an operator resumes the
+/// writes if the older cluster has a quorum, and otherwise while its servers are heard from.
 pub(super) async fn meet_foreign(
     node: &NodeContext,
     ours: &ClusterView,

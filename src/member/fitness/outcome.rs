@@ -4,9 +4,9 @@
 //! that, and the leader may then hand over.
 //!
 //! But the fault may lie with the member itself, or with all members alike, and the leadership must not go back and forth in that case. So
-//! the member remembers the leaders under which its requests have failed ([`Suspects`]). A remembered leader is assumed to fail that member
-//! again. If a handover does not help, the next one therefore follows only after 10 s, at the default election timeout. The delay then
-//! doubles each time, up to 11 minutes.
+//! the member remembers the leaders under which its requests have failed ([`Suspects`]), and its requests are assumed to fail under those
+//! leaders again. If a handover does not help, the leadership can thus return only once the former leader is forgotten: after 10 s, at the
+//! default election timeout. That time doubles with each further term in which the leader fails the member, up to 11 minutes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::super::leader_client::CallActivity;
 /// requests which all fail still add up to a failure.
 const DECAY: u32 = 4;
 
-/// The number of election timeouts for which a failed leader is remembered. The period doubles with each further failure.
+/// The number of election timeouts for which a failed leader is remembered. The period doubles with each further term in which it fails.
 const SUSPECT_TIMEOUTS: u32 = 10;
 const SUSPECT_DOUBLINGS_MAX: u32 = 6;
 
@@ -39,7 +39,8 @@ pub(super) struct FailureDetector {
     stalled: Duration,
     /// The time spent waiting since the last answer, even during a large transfer.
     total: Duration,
-    /// How much longer the requests count as failing. A few answers between two stalls do not end the failure.
+    /// How much longer the requests count as failing. A wait that reaches its limit sets this to twice the lower limit, so that a few
+    /// answers between two stalls do not end the failure.
     failing_for: Duration,
 }
 

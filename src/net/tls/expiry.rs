@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //! - The report is about the loaded certificates, not the files. If a renewed file cannot be loaded, the warning stays.
-//! - A CA file may hold several CAs. An old one is not reported if the file also has its replacement, or has the CA that issued this
-//!   process's certificate.
+//! - A CA file may hold several CAs. A CA that is about to expire is not reported if the file also has its replacement, or if another CA in
+//!   the file has issued this process's certificate.
 //! - The files for peers are not reported while no peer URL has TLS.
 
 use std::convert::Infallible;
@@ -19,7 +19,8 @@ use crate::telemetry::expiry::Expiry;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Two validity periods: that of the certificate in `chain` that expires first, and that of the chain's CA. If several `trusted`
-/// certificates could be the CA, the one that expires last counts. If none has issued the chain, all are candidates.
+/// certificates could be the CA, the one that expires last counts. If none has issued the chain, all are candidates. A period is `None` if
+/// there is no readable certificate for it.
 pub(super) fn validities(chain: &[CertificateDer<'_>], trusted: &[CertificateDer<'_>]) -> [Option<(SystemTime, SystemTime)>; 2] {
     // `top` is the first certificate that a trusted CA has issued. The chain may go on beyond it, with a cross-signed certificate that is
     // not needed.
@@ -33,8 +34,8 @@ pub(super) fn validities(chain: &[CertificateDer<'_>], trusted: &[CertificateDer
 }
 
 impl Tls {
-    /// Passes the current expiries to `report`, and logs each new warning. The connector counts only while `uses_connector` returns true.
-    /// Runs until the future is dropped.
+    /// Passes the current expiries to `report`, and logs each new warning. The files of the connector, which dials the peers, count only
+    /// while `uses_connector` returns true. Runs until the future is dropped.
     pub async fn follow_expiry(&self, uses_connector: impl Fn() -> bool, report: impl Fn(Vec<Expiry>)) -> Infallible {
         // No certificate comes from a file, so there is nothing to follow.
         if self.expiries(true).await.is_empty() {

@@ -23,6 +23,7 @@ use super::signature::{Algorithm, Hash, KeyKind, RSA_BITS_MIN, RSA_HANDSHAKE_BIT
 #[derive(Debug)]
 pub(crate) enum RsaKey {
     Ring(Box<RsaKeyPair>),
+    /// A key that *ring* refuses.
     Other(Box<rsa::PrivateKey>),
 }
 
@@ -45,6 +46,7 @@ impl RsaKey {
         }
     }
 
+    /// Returns `None` if `algorithm` is not for RSA, or signing fails.
     pub fn sign(&self, algorithm: Algorithm, message: &[u8]) -> Option<Vec<u8>> {
         type Sign = fn(&rsa::PrivateKey, &[u8]) -> rsa::Result<Vec<u8>>;
         let (encoding, sign): (&'static dyn RsaEncoding, Sign) = match algorithm {

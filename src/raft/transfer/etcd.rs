@@ -144,7 +144,7 @@ impl EtcdSnapshotWriter {
     /// Produces the next chunks, reading from disk. The final chunk is the checksum alone, as etcd sends it.
     ///
     /// # Errors
-    /// Errors from reading the history; `Compacted` if its pin was revoked.
+    /// Errors from reading the history; `Compacted` if the writer's pin on the history (`floor`) was revoked.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
         let chunks = self.encode_step();
         self.floor.validate(chunks)
@@ -154,7 +154,8 @@ impl EtcdSnapshotWriter {
         match self.progress {
             Progress::Metadata => self.put_metadata(),
             Progress::Records => self.put_records()?,
-            // The guard does the work: `finish_step` writes a part of the remainder, and returns whether the file is complete.
+            // The call in this arm's condition does the work: `finish_step` writes a part of the remainder, and returns whether the file is
+            // complete.
             Progress::End if self.bolt.finish_step(STEP_BYTES)? => self.progress = Progress::Finished,
             Progress::End | Progress::Finished => {}
         }
@@ -221,7 +222,8 @@ impl EtcdSnapshotWriter {
 
 /// The entries of the `meta` bucket, in key order.
 fn meta(start: &SnapshotStart, raft: &RaftMetadata<'_>) -> Vec<(&'static str, Vec<u8>)> {
-    // A snapshot has no `raft.position`. It gets the position of its own state, and no `confState` (etcd's voters and learners).
+    // `raft.position` is set only for a database that etcd starts on directly. Without it, use the position of the state in `start`, and
+    // omit `confState` (etcd's voters and learners).
     let (term, index) = raft.position.or(start.position.log_id.map(|id| (*id.leader_id, id.index))).unwrap_or_default();
     let ids = |is_learner| raft.members.iter().filter(|member| member.is_learner == is_learner).map(|member| member.id).collect::<Vec<_>>();
     let configuration =

@@ -12,12 +12,12 @@
 //!
 //! # Invariants
 //! - The pool's hashing is [throttled](crate::runtime::throttle): it pauses regularly to leave the processor to requests, and pauses more
-//!   while callers are waiting.
+//!   while other callers are waiting for a thread.
 //! - The number of concurrent hashes is limited to the number of processors minus one (but at least 1), which leaves a processor for other
 //!   work.
 //! - Each hash has its own salt. Changing a password therefore always produces a new hash, so cached results for the old hash no longer
 //!   apply.
-//! - Passwords never appear in errors or logs, and stay in memory only for the duration of their request.
+//! - Passwords never appear in errors or logs, and stay in memory only until their request and its hashing have ended.
 //!
 //! # Caveats
 //! - As in Go's bcrypt, verification ignores everything after the 72nd byte of a password.

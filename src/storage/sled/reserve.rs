@@ -1,4 +1,4 @@
-//! The file `reserve`: allocated space that is given back when the disk is full, so that space can still be freed.
+//! The file `reserve`: allocated space that is given back to the file system when the disk is full, so that data can still be deleted.
 //!
 //! Freeing needs space first. A deletion writes a tombstone, a compaction can be stored only after all earlier changes, and live values
 //! must be copied out of a *value file* (a file of large values, outside sled) before it shrinks. The reserve therefore has two parts:
@@ -93,8 +93,8 @@ impl Reserve {
         lock(&self.state).is_incomplete = len < wanted && matches!(resized, Err(Errno::NOSPC | Errno::DQUOT));
     }
 
-    /// Gives about `bytes` back to the file system. The last [`FREEING_BYTES`] are given only for a batch that `frees_space`. Returns false
-    /// if nothing was given.
+    /// Gives about `bytes` back to the file system, which makes the reserve incomplete. The last [`FREEING_BYTES`] are kept, unless the
+    /// space is for a batch that `frees_space`. Returns false if nothing was given back.
     pub fn release(&self, bytes: usize, frees_space: bool) -> bool {
         let len = lock(&self.state).len;
         // The file shrinks by `bytes`, rounded up to whole MiB. `rest` is its new size, which is at least `FREEING_BYTES` unless the batch
@@ -106,7 +106,7 @@ impl Reserve {
     }
 
     /// Gives back enough of the base to bring the disk's free space up to `wanted`, so that the Raft log can create a segment. Does nothing
-    /// if that would touch the part for deletion, or the last [`UNIT_BYTES`] of the base.
+    /// if that would leave less than the part for deletion plus [`UNIT_BYTES`].
     pub fn lend(&self, wanted: u64) {
         let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
         let missing = wanted.saturating_sub(free_bytes(&self.dir));

@@ -8,9 +8,10 @@
 //! # Invariants
 //! - A single lock protects the state, and is never held during a file operation.
 //! - Each request gets a ticket, a number that increases in the order of queueing.
-//! - The *committed id*, the id of Raft's last committed entry, is not queued: it rides along with a later write. The id is never written
-//!   before the requests that were queued before it was set.
-//! - Entries leave a [reserve](WriteRequest::floor) at the end of a segment, so that votes, truncations and purges fit on a full disk.
+//! - The *committed id*, the id of Raft's last committed entry, is not queued: it is written with a later frame, or alone after a short
+//!   pause. It is never written before the requests that were queued before it was set.
+//! - Entries leave a [reserve](WriteRequest::floor) of free bytes at the end of a segment, so that votes, truncations and purges fit on a
+//!   full disk.
 //! - Once the log has failed, every request is refused with the first error.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,6 +32,7 @@ const PURGE_RESERVE_DIVISOR: u64 = 4;
 /// A change to be written to the log.
 pub(super) enum WriteRequest {
     Entry(LogEntry),
+    /// Removes the entries after this one; all entries for `None`.
     Truncate(Option<LogId>),
     Purge(LogId),
     Vote(Bytes),
@@ -128,7 +130,7 @@ pub(super) enum WriterSleep {
 /// The state that the threads share.
 #[derive(Default)]
 pub(super) struct WalState {
-    /// The log state including all accepted requests, durable or not.
+    /// The log state including all admitted requests, durable or not.
     pub(super) log: LogState,
     pub(super) terms: TermIndex,
     pub(super) cache: EntryCache,
@@ -290,7 +292,7 @@ impl Drop for FailOnPanic<'_> {
 }
 
 impl WalState {
-    /// Checks whether a request of `bytes` can be accepted while leaving `floor` bytes of the segment free.
+    /// Checks whether a request of `bytes` can be admitted while leaving `floor` bytes of the segment free.
     ///
     /// # Errors
     /// - Those of [`check_writable`](Self::check_writable).

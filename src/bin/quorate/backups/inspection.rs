@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 /// The number of keys or ranges that a line of text names. The JSON object has all.
 const LISTED_MAX: usize = 10;
 
+/// The report as text. `saved` is the file that `--save` has written, if any, and `has_tried_salvage` says whether `--salvage` was given.
 pub fn as_text(found: &Inspection, saved: Option<&Path>, has_tried_salvage: bool) -> String {
     let member = match (&found.name, found.member_id, found.cluster_id) {
         (Some(name), Some(id), Some(cluster)) => format!("{name}, {id:x} of cluster {cluster:x}"),

@@ -63,7 +63,8 @@ impl RotatingFile {
         if self.rotation.compress { self.compress_old() } else { Ok(()) }
     }
 
-    /// Compresses old files, including those left by an earlier run, one at a time on a background thread.
+    /// Compresses old files, including those left by an earlier run, one at a time on a background thread. If the previous thread is still
+    /// running, new files wait for the next rotation.
     fn compress_old(&mut self) -> io::Result<()> {
         if self.compression.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return Ok(());
@@ -103,6 +104,7 @@ impl RotatingFile {
         Ok(times)
     }
 
+    /// Removes the old files beyond `max_backups`, and those older than `max_age_days`. A limit of 0 does not apply.
     fn remove_old(&self) -> io::Result<()> {
         let times = self.old_times()?;
         let LogRotation { max_age_days, max_backups, .. } = self.rotation;
