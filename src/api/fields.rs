@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::error::ApplyError;
 use crate::proto::etcdserverpb::TxnRequest;
 
-/// The maximum number of fields that are decoded on a connection's thread, which takes about a millisecond.
+/// The maximum number of fields to decode on a connection's thread. Decoding that many takes about a millisecond.
 const INLINE_FIELDS: usize = 8192;
 
 /// A field takes at least two bytes, so a message up to this size need not be examined.
@@ -153,7 +153,7 @@ fn nested_groups(depth: usize) -> Vec<u8> {
 /// would refuse such a Txn before any other check, so its items need never be in memory together.
 ///
 /// # Errors
-/// The message is malformed, however many items it has.
+/// Fails if the message is malformed, even if it also has too many items.
 pub(super) fn decode_txn(message: Bytes, max_ops: usize) -> Result<Option<TxnRequest>, DecodeError> {
     let exceeds = |list| fields(&message).filter(|(number, _)| *number == list).nth(max_ops).is_some();
     if message.len() <= SMALL_BYTES || ![COMPARE, SUCCESS, FAILURE].into_iter().any(exceeds) {

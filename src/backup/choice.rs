@@ -58,7 +58,7 @@ pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal>
     let end = latest_end(catalog)?;
 
     // A log without a backup has no known ancestry, so `latest_end` has ignored it. Revisions rise across restores, so that log may be the
-    // latest if it has entries, and its revision is higher than that of `end`.
+    // latest if it has entries, and either its revision is higher than that of `end`, or there is no `end` because there are no backups.
     for (timeline, log) in &catalog.logs {
         let (index, revision) = log.end();
         if index > 0 && catalog.backups_of(*timeline).is_empty() && end.is_none_or(|end| end.revision < revision) {
@@ -123,8 +123,8 @@ pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, R
         return Ok(chain);
     }
 
-    // The chain ends before its timeline does. That is not a gap if the log continues from a later backup that cannot be read, for example
-    // for lack of its key. An unreadable backup has no `lineage`.
+    // The chain ends before its timeline does. The log may continue from a later backup that cannot be read, for example for lack of its
+    // key. If there is such a backup, which has no `lineage`, report it instead of a gap.
     match catalog.backups.iter().rfind(|backup| backup.lineage.is_none() && backup.revision >= chain.end.revision) {
         Some(unreadable) => Err(Refusal::Unreadable(unreadable.clone().into())),
         None => Err(gap_after(catalog, chain)),
@@ -147,8 +147,8 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
         chain_towards(catalog, &backups, revision)
     });
 
-    // Split the chains by whether their timelines are known to reach the revision. If several do, the operator has to choose. If none does,
-    // take the chain that comes closest.
+    // Split the chains by whether their timelines are known to reach the revision. If one does, take it. If several do, the operator has to
+    // choose. If none does, take the chain that comes closest.
     let (mut reaching, short): (Vec<Chain>, Vec<Chain>) = chains.partition(|chain| catalog.end(chain.end.key()).revision >= revision);
     if reaching.len() > 1 {
         return Err(Refusal::Diverged(reaching.into_iter().map(|chain| chain.base).collect()));
@@ -201,6 +201,7 @@ pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]
         let warning = warning(&without_bystanders(catalog.clone(), own_urls), store, own_urls);
         Ok((catalog, warning))
     };
+    // A warning may be due to a store that has changed during the read. `conclude` then calls `read` again with a fresh catalog.
     ends.conclude(store, read, |(_, warning)| warning.is_some())
 }
 

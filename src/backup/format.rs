@@ -20,8 +20,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The bytes of a backup.
 pub(super) type BackupSource = Box<dyn Read + Send>;
 
-/// Returns the cluster's id and committed revision, in the header of a linearizable read. If a backup that starts afterwards has a lower
-/// revision, it was taken from a lagging member, such as a learner.
+/// Returns the cluster's id and committed revision, in the header of a linearizable read. A backup that starts afterwards has at least this
+/// revision, unless it is taken from a lagging member, such as a learner.
 ///
 /// # Errors
 /// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.
@@ -48,7 +48,7 @@ pub(crate) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
 }
 
 /// Reads the beginning of a backup: one frame if its [timeline](crate::raft::timeline) has an id, and otherwise most of its metadata.
-/// Errors name `path`.
+/// Damage in the part that is read after the header is not an error: it leaves `lineage` as `None`. Errors name `path`.
 ///
 /// # Errors
 /// The same errors as [`verify`].
@@ -118,7 +118,7 @@ pub(super) fn lineage(header: &Header, members: &Members) -> Lineage {
     Lineage { point, predecessors, forks, incarnations, peer_urls, former_urls }
 }
 
-/// Reads the items of a backup: metadata first, then the history. Items are unverified until all have been read.
+/// Returns a decoder for the items of a backup: metadata first, then the history. Items are unverified until all have been read.
 ///
 /// # Errors
 /// The same errors as [`verify`].

@@ -86,7 +86,8 @@ struct Cursor {
     /// The highest index and revision that had been shipped when this shipper resumed, even if their segments are missing now. The
     /// heartbeat never reports less, because a heartbeat that is ahead of the stored log reveals that the last segments were lost.
     shipped_before: (u64, i64),
-    /// The last time at which earlier leaders had all writes saved. The heartbeat repeats this time until the current leader has caught up.
+    /// The last time at which the store had all writes, according to the heartbeat that this shipper found when it resumed. New heartbeats
+    /// repeat this time until the shipper has caught up.
     saved_before: Option<SystemTime>,
 }
 
@@ -226,8 +227,8 @@ impl Shipper {
                 }
 
                 let failure = error.to_string();
-                // The store is missing, and the shipper has not resumed yet. `watch_chain` has no chain to check then, so report the loss
-                // here.
+                // `watch_chain` normally reports a missing store, but has no chain to check before the shipper has a cursor. Report the
+                // loss here in that case.
                 if is_missing(&error) && self.cursor().is_none() {
                     self.member.counters().backups.set_problem(StoreProblem::ChainLost, Some(failure.clone()));
                 }
@@ -243,6 +244,7 @@ impl Shipper {
     /// has to resume. The caller then starts over, also after an error, which leaves the store's content unknown.
     async fn ship_while_on_duty(&self, backoff: &mut Backoff) -> Result<()> {
         let term = self.member.leadership.term();
+        // `resume` returns `None` if the timeline has changed or the duty has ended. `superseded` is for `start_chain`.
         let Some((cursor, mut superseded)) = self.resume().await? else { return Ok(()) };
         self.advance(cursor);
         self.state().is_resumed = true;
@@ -305,7 +307,8 @@ impl Shipper {
         Ok(())
     }
 
-    /// Uploads all entries that are committed now. Returns false if a new base is needed first.
+    /// Uploads all entries that are committed now. Returns false if a new base is needed first: the chain is missing or of another
+    /// timeline, or the Raft log lacks the next entries.
     async fn upload(&self) -> Result<bool> {
         let _uploading = self.uploading.lock().await;
         // A fenced cluster has stopped its writes because of another cluster, and must upload nothing. Return true, so that the caller does
@@ -468,7 +471,7 @@ impl Shipper {
     /// The index of the last entry that is known to be committed, and a lower bound of the revision at that entry.
     fn committed(&self) -> (u64, i64) {
         // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. So no later entry has
-        // contributed to the store's revision. Read the revision first: it is then at most the revision at `exposed`.
+        // contributed to the member's revision. Read the revision first: it is then at most the revision at `exposed`.
         let revision = self.member.store().revision();
         let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
         (exposed, revision)

@@ -26,9 +26,10 @@ impl Config {
         let peers = &self.peer_transport_security;
         for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {
             let has_filter = !files.allowed_cn.is_empty() || !files.allowed_hostname.is_empty() || files.crl_file.is_some();
-            // `is_generated` means that auto-tls supplies the certificate, and `asks_for_certificates` that client-cert-auth or
-            // trusted-ca-file is set. With client-cert-auth, `logs_in_by_certificate` is false only for a generated certificate without
-            // trusted-ca-file. For peers the first branch covers that case, so the second concerns only clients.
+            // The first branch is for peers, the second for clients, and the others for both. The predicates mean:
+            // - `is_generated`: auto-tls supplies the certificate.
+            // - `asks_for_certificates`: client-cert-auth or trusted-ca-file is set.
+            // - `logs_in_by_certificate`: client-cert-auth is set, and the certificate is not generated or trusted-ca-file is set.
             if files.is_generated() && !prefix.is_empty() && files.asks_for_certificates() {
                 warnings.push(
                     "with peer-auto-tls, members accept any certificate; the other settings for peer certificates are ignored".into(),

@@ -32,7 +32,8 @@ pub(super) struct Connected {
 }
 
 impl Connected {
-    /// Connects to each address of each URL. Returns the [best](best_of) outcomes, each with its URL.
+    /// Connects to each address of each URL. Returns two parallel lists: the URL of each of the [best](best_of) outcomes, and those
+    /// outcomes.
     async fn to_all<'a>(client: &Client, urls: &'a [Url]) -> (Vec<&'a Url>, Vec<Result<Connected, String>>) {
         let to_addresses = async |url| {
             let outcomes = join_few(Destination::all_of(url).await.into_iter().map(|destination| Connected::to(client, destination))).await;
@@ -50,10 +51,10 @@ impl Connected {
         Ok(Connected { name, header, clients: vec![client], listed })
     }
 
-    /// Calls a method of the [diagnostics service](crate::api::diagnostics).
+    /// Calls a method of the [diagnostics service](crate::api::diagnostics), through each client in turn until one succeeds.
     ///
     /// # Errors
-    /// The reason why there is no response.
+    /// The reason why the last client has failed.
     pub async fn call<R: Message + Default>(&self, method: Method, request: &impl Message) -> Result<R, String> {
         let mut outcome = Err(String::new());
         for client in &self.clients {
@@ -75,7 +76,7 @@ impl Connected {
 }
 
 /// Reduces the outcomes for the addresses of one host name to the successes, or to the first failure if there is no success. The other
-/// failures can be dropped, because the member lists of those that answer reveal which members are missing.
+/// failures can be dropped, because the members that answer send member lists, which reveal the missing members.
 pub(super) fn best_of<T>(mut outcomes: Vec<Result<T, String>>) -> Vec<Result<T, String>> {
     if outcomes.iter().any(Result::is_ok) {
         outcomes.retain(Result::is_ok);

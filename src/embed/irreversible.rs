@@ -1,8 +1,10 @@
-//! The steps that cannot be undone, of nodes and of standalone members, and the evidence that each needs. This module has no code.
+//! Lists the irreversible steps that nodes and standalone members take, and the evidence that each step needs. This module has no code.
 //!
 //! An empty, old or unreadable directory proves nothing, because its disk may be mounted late, rolled back or copied. So a step needs
 //! confirmation from a quorum, from the listed nodes, or from an operator. Without it a node only waits or refuses, and says why. A new
 //! step gets a row here.
+//!
+//! The tables use these terms:
 //!
 //! - *Set data aside*: move it out of use without deleting it.
 //! - *The list*: `JOIN`, or a standalone cluster's initial members.
@@ -17,16 +19,18 @@
 //! - *A copy*: a node that runs from a copied directory.
 //! - *Old copy*: data that a node has set aside.
 //!
+//! For nodes, and for members in general:
+//!
 //! | step | evidence | module |
 //! |---|---|---|
 //! | write a node's identity, key or record | it goes to the directory that was locked and read | `bootstrap::locked_dir` |
 //! | write a member's identity, or mark it as removed | the path still leads to its lock | `storage::dir` |
-//! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none of them knows of a cluster, or has left one | `bootstrap` |
+//! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none knows of a cluster, and none has left one | `bootstrap` |
 //! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
 //! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and its cluster was never seen running | `recovery::self_restore` |
 //! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
-//! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
-//! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |
+//! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows of an earlier start | `cluster::member` |
+//! | start a standalone member empty | the operator's flags, and no peer knows of an earlier start | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
 //! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a replacement on its machine, has stalled, is drained, or is being moved | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |

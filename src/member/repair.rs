@@ -12,7 +12,8 @@
 //! | blocked | unable to continue from the log: halted, or it needs a damaged entry |
 //! | stuck | it occupies space that it cannot free: blocked but not discarded, or on a full disk with nothing left to free |
 //!
-//! The steps depend on the case. A *trial* reads the source's whole state without storing it, to prove that the source can supply it.
+//! The steps depend on the state's condition. A *trial* reads the source's whole state without storing it, to prove that the source can
+//! supply it. The row `damaged` also covers a damaged log entry; a state that is already paused skips that row's trial.
 //!
 //! ```text
 //! damaged                 hand over leadership -> trial -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
@@ -149,7 +150,8 @@ impl StateRepair {
 
             // The state needs a replacement if it is blocked, or if a reader or writer has found damage in it.
             let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
-            // Discarding only removes the state. That leaves it blocked, so a later iteration fetches the replacement.
+            // If `discard_for` has a source, the state must be removed before a fetch. Discarding only removes the state, which is then
+            // blocked but no longer stuck, so a later iteration takes the second arm, and fetches the replacement.
             let outcome = match discard_for {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // Do not fetch a state while the leader offers a snapshot, which repairs the state as well.
@@ -370,7 +372,8 @@ impl StateRepair {
         }
     }
 
-    /// Applies the entries that were committed during a pause, and ends the pause. Returns early if the state needs another repair.
+    /// Applies the entries that were committed during a pause, and ends the pause. Does nothing if the state is halted or not paused.
+    /// Returns `Ok` with the state still paused if it needs another repair, or an entry that Raft has not handed over yet.
     async fn replay(&self) -> Result<()> {
         let machine = &self.ctx.machine;
         // `resume` ends the pause and returns true once the state has caught up with Raft.

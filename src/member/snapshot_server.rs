@@ -69,8 +69,9 @@ impl SnapshotServer {
 
         let Ok(mut slot) = self.served.try_lock() else { return refused("it is busy producing a snapshot chunk") };
 
-        // The first request of a new fetch replaces the served snapshot, unless another member is still fetching that snapshot. Its fetch
-        // is over once the last chunk was produced (`end`), or producing a chunk has failed or was cancelled (`is_given_up`).
+        // The first request of a new fetch begins a snapshot. It is refused if an earlier fetch is still running. A fetch is over once its
+        // last chunk was produced (`end`), producing a chunk has failed or was cancelled (`is_given_up`), or it has been idle for
+        // `IDLE_TIMEOUT`.
         if request.offset == 0 && slot.as_ref().is_none_or(|served| served.id != request.id) {
             let is_running = |served: &ServedSnapshot| !served.snapshot.end && !served.snapshot.is_given_up();
             if slot.as_ref().is_some_and(|served| is_running(served) && served.last_request.elapsed() < IDLE_TIMEOUT) {

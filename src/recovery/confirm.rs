@@ -1,7 +1,7 @@
 //! Checks in the backup store that the clusters which a successor replaces have stopped.
 //!
-//! The operator's command [polls](Watch) the store for activity before anything is changed. The new server [checks](StoreCheck) the store
-//! again before it is installed, and before its first start, which may be much later.
+//! There are two checks. First, the operator's command [polls](Watch) the store for activity before anything is changed. Then the new
+//! server [checks](StoreCheck) the store before it is installed, and before its first start, which may be much later.
 //!
 //! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
 //! entry and heartbeat in the store. B starts if the watermark stays unchanged for the *quiet period*, which is two heartbeat periods and a
@@ -30,9 +30,10 @@ pub(crate) struct StoreCheck {
 
 impl StoreCheck {
     /// Reads the store on behalf of the successor `cluster_id`. `confirmation` has the watermarks that its restore has recorded. `restores`
-    /// says whether self-restore, in which servers restore their cluster without an operator, is still enabled.
+    /// says whether *self-restore* (a restore without an operator) is still enabled.
     ///
-    /// `Activity::Unknown` means that there is no evidence either way, and lets the server go on.
+    /// After `Activity::Wait`, call again when its delay has passed. `Stopped` lets the server go on, and so does `Unknown`, which means
+    /// that there is no evidence either way. `Running` means that a former cluster still runs.
     pub async fn poll(&mut self, cluster_id: u64, confirmation: &Confirmation, store: Option<&BackupConfig>, restores: bool) -> Activity {
         let Some(store) = store else { return Activity::Unknown };
         if confirmation.watermarks.is_empty() {
@@ -51,6 +52,7 @@ impl StoreCheck {
             Ok(Some(watermarks)) => self.judge(cluster_id, confirmation, watermarks).unwrap_or_else(|| {
                 if needs_store { wait("the backup store no longer has the former cluster".into()) } else { Activity::Unknown }
             }),
+            // The read has not finished yet.
             Ok(None) => Activity::Wait(Duration::ZERO, "reading the backup store".into()),
             Err(error) if needs_store => wait(format!("the backup store is not usable: {error}")),
             Err(error) => {

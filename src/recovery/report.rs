@@ -85,7 +85,7 @@ impl Outline {
     /// directories.
     pub const GIVEN_UP: &str = GIVEN_UP;
 
-    /// `sources` are all the sources from which the plan was made.
+    /// `plan` is `None` if a recovery has already begun. `sources` are all the sources from which the plan was made.
     pub(crate) fn new(plan: Option<&Plan>, sources: &[&Source], mut missing: Vec<String>, mut warnings: Vec<String>) -> Outline {
         missing.sort();
         // `gaps` describes the writes that may be missing from every side.
@@ -126,7 +126,8 @@ pub fn explain(error: Error) -> String {
 
 /// Describes a side for the operator, by comparing its log summary with those of the other sides.
 fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
-    // A side's *head* is the copy of its data that has all its writes. `own` summarizes that copy's log.
+    // A side's *head* is the copy of its data that has all its writes. `own` summarizes that copy's log, and the variable `head` is the
+    // copy's `Source`.
     let Candidate { log_summary: own, source: head, .. } = &side.head;
     let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.log_summary);
 
@@ -136,7 +137,8 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let last_fork = forks.filter(|fork| fork.cluster_id == own.cluster_id).max_by_key(|fork| (fork.revision, fork.is_ancestor));
     let last_shared = last_fork.map_or(0, |fork| fork.revision).max(own.first_revision);
-    // Revision 0 means "unknown", both as a first revision and in the fork from an ancestor.
+    // Revision 0 means "unknown". The start is unknown if neither a fork nor the first revision gives one. It is also unknown if the later
+    // timeline began with the state at the last fork (`is_ancestor`), but that fork has no revision.
     let is_start_known = last_shared > 0 && last_fork.is_none_or(|fork| fork.revision > 0 || !fork.is_ancestor);
     let revision = own.revision.max(head.revision);
     let is_range_known = is_start_known && revision > last_shared && !others().any(|other| other.shares_timeline(own));

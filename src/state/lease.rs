@@ -51,8 +51,8 @@
 //!
 //! # Invariants
 //!
-//! - `Lessor::each_lease_queued_once`: on the primary each lease is in exactly one of the queues `waiting` and `revoking`, at the time
-//!   recorded in its entry, once its clock has started; on other members the queues are empty.
+//! - `Lessor::each_lease_queued_once`: on the primary each lease whose clock has started is in exactly one of the queues `waiting` and
+//!   `revoking`, under the deadline recorded in its entry; on other members the queues are empty.
 //! - `Lessor::keys_point_back`: a lease lists a key if and only if the key carries that lease's id in the store.
 //! - `expired` returns a lease at or after its expiry, never before; a renewal never moves an expiry backwards.
 //!
@@ -89,8 +89,8 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// Work that covers all leases proceeds in steps, and each step visits this many leases. A step takes about a millisecond.
 pub(crate) const STEP_LEASES: usize = 4096;
 
-/// A long lease is checkpointed about `INTERVALS_PER_TTL` times per TTL, but at least every `INTERVAL_MAX`. A new leader counts from the
-/// last checkpoint, so a change of leader may extend the lease by one such interval.
+/// A *long* lease (see `new_clock` for the threshold) is checkpointed about `INTERVALS_PER_TTL` times per TTL, but at least every
+/// `INTERVAL_MAX`. A new leader counts from the last checkpoint, so a change of leader may extend the lease by one such interval.
 const INTERVALS_PER_TTL: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 
@@ -677,7 +677,8 @@ impl Lessor {
         Some(TimeToLive { granted: entry.ttl, remaining, keys })
     }
 
-    /// The leases from the id `first` on, ordered by id, each with its expiry. Only a primary that has started all clocks has expiries.
+    /// The leases from the id `first` on, ordered by id, each with its expiry. The expiries are `None` unless this member is primary and
+    /// has started all clocks. They do not include the delay from `postpone`, which is the same for all.
     pub fn expiries_from(&self, first: i64) -> impl Iterator<Item = (Option<Duration>, i64)> + '_ {
         let has_clocks = self.primary && self.promotion.is_none();
         self.leases.range(first..).map(move |(id, entry)| (entry.clock.filter(|_| has_clocks).map(|clock| clock.expiry), *id))
@@ -694,7 +695,8 @@ impl Lessor {
     // Invariants, for tests. Each check scans all leases and keys.
 
     /// Checks the queues. On the primary:
-    /// - Each lease is in exactly one of the queues `waiting` and `revoking`, under the deadline recorded in its entry.
+    /// - Each lease whose clock has started is in exactly one of the queues `waiting` and `revoking`, under the deadline recorded in its
+    ///   entry.
     /// - A lease that has a checkpoint time is also in the checkpoint queue.
     ///
     /// On other members all queues must be empty.

@@ -1,4 +1,4 @@
-//! The on-disk backend: a sled database, which keeps its large values in [value files](values).
+//! The on-disk backend: a sled database, which keeps its large values in [value files](values). Together they are a *store*.
 //!
 //! ```text
 //! state/                   0700, provided by the caller, who holds the data directory's lock
@@ -268,12 +268,12 @@ impl Sled {
         }
     }
 
-    /// The content of `CURRENT` that names a generation of this store.
+    /// The content for `CURRENT` that names `generation` and this store's value files.
     fn current(&self, generation: u64) -> Current {
         Current { generation, values: Some(self.values_number) }
     }
 
-    /// Makes the store `id` the current one by writing `content` to `CURRENT`, unless that store is current already.
+    /// Makes the store `id` the current one by writing `content` to `CURRENT`. Does nothing if that store is current already.
     fn set_current(&self, id: u64, content: Current) -> Result<()> {
         let mut current = lock(&self.shared.current);
         if *current == Some(id) {

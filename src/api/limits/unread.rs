@@ -1,12 +1,12 @@
 //! Responses that clients have not read yet, and the eviction of clients that hold memory without making progress.
 //!
 //! A client may read as slowly as it likes, or pause. Its responses count against the memory pool, which all clients share, from when they
-//! are encoded until they have left for the socket. Once unread responses have reached their limit in the pool, each connection gets one
-//! unary response at a time, and one message at a time for all its streams together.
+//! are encoded until they have left for the socket. Once the pool's memory for responses is full, each connection gets one unary response
+//! at a time, and one message at a time for all its streams together.
 //!
 //! There is a *shortage* while work waits for memory, or while the memory for responses or for watch events is full. During a shortage, a
-//! connection is *stalled* if the server has waited [`SHORTAGE_TIMEOUT`] for it to read a response or to send a large request. Stalled
-//! connections are closed, the largest first, until together they hold less than half of the limit that was reached.
+//! connection is *stalled* if its client has made no progress for [`SHORTAGE_TIMEOUT`] in reading a response or in sending a large request.
+//! Stalled connections are closed, the largest first, until together they hold less than half of the limit that was reached.
 //!
 //! Many streams may share one buffer of watch events. Those events count against a stalled connection only once the memory for events has
 //! itself been full for [`SHORTAGE_TIMEOUT`].
@@ -258,7 +258,8 @@ impl Limits {
                 // The stalled connections may together keep less than `tolerated` bytes. Besides its own memory, a connection may hold two
                 // kinds of memory jointly with others, which only closing all the holders frees:
                 // - Watch events. They count only once the memory for events has been full for `SHORTAGE_TIMEOUT`.
-                // - JSON that the gateway has not sent yet, which the pool calls `shared`. It counts only if its total reaches `tolerated`.
+                // - JSON that the gateway has not sent yet, which the pool calls `shared` (unrelated to `shared_sends`, which is about
+                //   events). It counts only if its total reaches `tolerated`.
                 let event_bytes = if event_checks > STALL_CHECKS { memory.used(Buffer::Events) } else { 0 };
                 let tolerated = limit / 2;
                 let counts_json = memory.shared() >= tolerated;

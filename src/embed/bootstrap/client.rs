@@ -187,12 +187,13 @@ impl NodeClient {
             return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));
         }
         if self.dialer.tls.is_some() && !self.is_identified && !extension.key.is_empty() {
-            // This connection is plain text, but the other node turns out to support TLS. Reconnect, because it issues certificates only
+            // This connection is plain text, but the other node turns out to support TLS. Reconnect, because certificates are issued only
             // over TLS.
             self.channel = self.dialer.channel(&self.seen);
         }
 
-        // The other node has read its clock between `asked` and `answered`, which bounds the offset. Without all three times, assume none.
+        // The other node has read its clock between `asked` and now, which bounds the offset. If any of the three times is unknown, assume
+        // an offset of 0.
         let their_clock = extension.report.as_ref().and_then(|report| report.clock_ms);
         let clock_offset_ms = match (asked, their_clock, wall_clock_ms()) {
             (Some(asked), Some(theirs), Some(answered)) => drift_ms(asked, theirs, answered),

@@ -4,6 +4,7 @@
 //! kv-state.json        the node's id and state; see `state_file`
 //! cluster-record       see `record_file`
 //! node.key             the node's private key, if the cluster has its own CA
+//! external-etcd        marks a node that has run with an external etcd
 //! server/              a server's data
 //! mirror/              a client's copy of the keys in KV_MIRROR
 //! removed-<time>/      data that the node has set aside: its former server's data, or all data of its former cluster
@@ -69,7 +70,7 @@ impl NodeDir {
         loop {
             let locked = LockedDir::open(path)?;
             let loaded = NodeDir::load(&locked, options);
-            // If another directory has appeared at the path meanwhile, as when a disk is mounted late, open that one instead.
+            // If another directory has appeared at the path meanwhile, as when a disk is mounted late, open the new directory instead.
             if !locked.is_displaced() {
                 return loaded.map(|(node, state)| (NodeDir { locked, node }, state));
             }
@@ -197,9 +198,9 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     let path = dir.path();
     let file = record_file::read(path)?.unwrap_or_default();
     // A running node that has to leave its cluster only notes that in its record file. Its data is moved here, when the directory is opened
-    // again. There are two such notes: `successor` is the id of a restored cluster that the node is to join, and `copy_of` is a node id
-    // that another process holds. `start_over` keeps both notes, so each applies only while the node has not yet changed its cluster or its
-    // id.
+    // again. `start_over` does not clear the two possible notes, so check that they still apply:
+    // - `successor` is the id of a restored cluster that the node is to join. It applies while the node is in a different cluster.
+    // - `copy_of` is a node id that another process holds. It applies while this node has that id.
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
     let is_copy = from_id(&file.copy_of) == Some(node.0);
 

@@ -1,7 +1,7 @@
-//! The DNS records of the names in `JOIN`.
+//! Looks up and caches the DNS records of the names in `JOIN`. An *entry* of `JOIN` is a name or an address, with a port.
 //!
 //! A name with one address, or one per address family, is one machine, and is dialed by its name. A name with more addresses is a *pool*,
-//! such as a headless Service or an autoscaling group, and each of its records is an entry of the list.
+//! such as a headless Service or an autoscaling group, and each of its records counts as an entry of its own.
 //!
 //! # Invariants
 //! - A failed lookup removes no record, and a record outlives its last appearance for a while, because some name servers answer with a
@@ -90,7 +90,7 @@ impl Records {
         entries.iter().filter_map(|entry| self.0.get(entry)).any(|name| name.machines() > 1)
     }
 
-    /// The entries, with each name replaced by its records if it has any.
+    /// The entries, with each name replaced by its records if it has any. Loopback addresses are left out, unless there is nothing else.
     pub fn expand(&self, entries: &[String]) -> BTreeSet<String> {
         let expand = |entry: &String| match self.0.get(entry).filter(|name| !name.addresses.is_empty()) {
             Some(name) => name.addresses.keys().map(SocketAddr::to_string).collect(),
@@ -107,7 +107,7 @@ impl Records {
         pools.flat_map(|name| name.addresses.keys().map(SocketAddr::to_string)).take(JOIN_MAX).collect()
     }
 
-    /// The reason that an entry has no address yet.
+    /// The reason that an entry has no address yet; `None` if it has one.
     pub fn obstacle(&self, entry: &str) -> Option<String> {
         match self.0.get(entry) {
             Some(name) if name.addresses.is_empty() => Some(name.error.clone().unwrap_or_else(|| "the name has no address".into())),

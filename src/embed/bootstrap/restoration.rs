@@ -37,7 +37,7 @@ pub(crate) enum RestoreTask {
     /// None, because the node takes part in no bootstrap. It does not access the store.
     #[default]
     Idle,
-    /// Report on the store, and on whether this node can be chosen to restore.
+    /// Report on the store. The report passes on `may_build`: whether this node can be chosen to restore.
     Survey { may_build: bool },
     /// Restore a cluster that is to have this many servers.
     Build { servers: usize },
@@ -49,7 +49,7 @@ pub(super) struct Participant<'a> {
     pub report: &'a RestoreReport,
 }
 
-/// The verdict on how the cluster starts. `Wait` has the reason, and the `builder` is the node that restores.
+/// How the cluster starts. `Wait` has the reason, and the `builder` is the node that restores.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum InitialState {
     #[default]
@@ -62,7 +62,7 @@ pub(super) enum InitialState {
 }
 
 impl InitialState {
-    /// The verdict for these participants. The choice of the builder does not depend on their order.
+    /// The initial state that follows from the participants' reports. The choice of the builder does not depend on their order.
     pub fn of(participants: &[Participant<'_>]) -> InitialState {
         if let Some(node) = participants.iter().find(|node| !node.report.doubt.is_empty()) {
             return InitialState::Wait(format!("node {} waits: {}", node.who.name, node.report.doubt));
@@ -90,7 +90,8 @@ impl InitialState {
         }
     }
 
-    /// The proposals that the node `me` may make and support.
+    /// The proposals that the node `me` may make and support. The builder may propose only `staged`, the cluster that it has restored, and
+    /// nothing until it has one.
     pub fn mandate(&self, me: &NodeInfo, staged: Option<&Decision>) -> Mandate {
         match self {
             InitialState::Empty => Mandate::Any,
@@ -100,7 +101,7 @@ impl InitialState {
         }
     }
 
-    /// The reason that no empty cluster is bootstrapped.
+    /// The reason that no empty cluster is bootstrapped; `None` for `Empty`.
     pub fn description(&self) -> Option<String> {
         match self {
             InitialState::Empty => None,

@@ -1,4 +1,4 @@
-//! Writes a node's files. It uses a dedicated thread, because all of the runtime's blocking threads may be waiting for DNS.
+//! Writes a node's files on a dedicated thread, because all of the runtime's blocking threads may be waiting for DNS.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -9,7 +9,7 @@ use super::node_dir::NodeDir;
 use crate::error::{Error, Result};
 use crate::runtime::threads;
 
-/// Maximum queued writes. When full, the caller waits.
+/// Maximum queued writes. When the queue is full, the caller waits.
 const WRITES_MAX: usize = 2;
 
 /// A write; `None` stops the thread.

@@ -13,14 +13,14 @@ use crate::proto::founding::Envelope;
 
 mod compat;
 
-/// A token with fewer distinct pairs of adjacent bytes is weak. Even 24 random hexadecimal digits have about 18.
+/// A token is weak if it has fewer distinct pairs of adjacent bytes than this. Even 24 random hexadecimal digits have about 18.
 const DISTINCT_PAIRS_MIN: usize = 10;
 
 /// The secret that all nodes of a platform share. It is never printed.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Token {
     secret: Vec<u8>,
-    /// The secret that earlier releases read from the same setting, or empty if they read `secret` too. See [`compat`].
+    /// The secret that earlier releases read from the same setting, if it differs from `secret`; otherwise empty. See [`compat`].
     former: Vec<u8>,
 }
 
@@ -46,6 +46,7 @@ impl Token {
         self.secret.len()
     }
 
+    /// The HMAC over a message, not finalized yet; `None` without a token.
     fn mac(&self, kind: Kind, envelope: &Envelope) -> Option<Hmac<Sha256>> {
         if !self.is_set() {
             return None;

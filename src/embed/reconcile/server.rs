@@ -21,6 +21,7 @@ use crate::member::{Contact, MemberInfo};
 use crate::proto::peer::change_request::Change;
 use crate::server::Server;
 
+/// The reconciler's access to the cluster, through this node's server.
 pub(in crate::embed) struct ServerCluster<'a> {
     pub server: &'a Server,
     pub node: &'a NodeContext,
@@ -32,8 +33,8 @@ pub(in crate::embed) struct ServerCluster<'a> {
 }
 
 fn stage(listed: &MemberInfo) -> Stage {
-    // A non-voter that is not being promoted was added by hand. `published` means that a member has started, and has announced its name
-    // through the log.
+    // A non-voter is either being promoted from a client, or is a learner that was added by hand. `published` means that a member has
+    // started, and has announced its name through the log.
     match listed {
         MemberInfo { votes: true, .. } => Stage::Voter,
         _ if !listed.is_being_promoted() => Stage::Learner,
@@ -126,13 +127,14 @@ impl ServerCluster<'_> {
         // During a replacement the old and the new member both vote. They count as one server.
         let voters = observed.voters().count() - replacing;
 
-        // The desired number of servers follows from `KV_SERVERS` and the `stored` target; see `cluster::target`. `changed` is a new target
-        // if the voters have just reached that number, or have grown beyond it, and otherwise `None`. All servers compute it, but only the
-        // leader stores it. With `KV_SERVERS=auto`, the number is never below that of the founders, the cluster's first servers.
+        // The desired number of servers follows from `KV_SERVERS` and the `stored` target; see `cluster::target`. `auto` is the number for
+        // `KV_SERVERS=auto`, and is at least the number of founders, the cluster's first servers.
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
         let stored = self.node.record.server_target();
+        // There is a new target only if the voters have just reached the desired number, or have grown beyond it. All servers compute the
+        // new target, but only the leader stores it.
         let changed = setting.after_change(stored, auto, founders, voters, as_of);
         if leading.is_some() {
             self.node.merge_server_target(changed).await;
@@ -197,7 +199,8 @@ impl ServerCluster<'_> {
         }
 
         let mut contacts = node.roster.select(|contact| contact.report.member == 0 && contact.is_recent());
-        // A member id of 0 marks a client. But early releases, whose `version` is empty, report 0 on servers too, so leave those out.
+        // A member id of 0 marks a client. But early releases, whose `version` is empty, report 0 on servers too, so leave out their nodes
+        // that are known to be servers.
         contacts.retain(|contact| !contact.report.version.is_empty() || !node.is_server(contact.who.node));
         contacts.retain(|contact| !node.is_removed(contact.who.node) && node.dialer.can_dial(&contact.who.peer_url));
         let clients = contacts.into_iter().map(|contact| ObservedClient {

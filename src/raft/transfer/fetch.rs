@@ -58,6 +58,7 @@ impl MemberClient {
         self.fetch_chunks(None, least, &|| false).await.map(drop)
     }
 
+    /// Fetches all chunks, and writes them to `file` if there is one. Returns the snapshot's last entry.
     async fn fetch_chunks(
         &self,
         file: Option<&Arc<SnapshotFile>>,
@@ -103,8 +104,8 @@ impl MemberClient {
                     continue;
                 }
                 Ok(_) => ("a snapshot chunk failed its checksum".into(), false),
-                // If even the first call fails, the member is probably down, so let the caller try the others first. `FailedPrecondition`
-                // means that the member rejects the caller's identity, which a retry would not change.
+                // If a call fails before any chunk has arrived, the member is probably down, so let the caller try the others first.
+                // `FailedPrecondition` means that the member rejects the caller's identity, which a retry would not change.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
 

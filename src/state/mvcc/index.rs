@@ -1,8 +1,8 @@
 //! The index: for each key, the revisions at which it was written.
 //!
 //! The whole index is in memory; the values are stored in the [history](crate::storage::history), keyed by these revisions. The *current*
-//! state of a key is stored inline, with all fields that compares, filters and counts need, so that only the value itself is ever fetched.
-//! Older revisions are in a separate list, which takes no memory for a key that was written once.
+//! state of a key is stored inline, with all fields that are needed for comparisons, filters and counts, so that only the value itself is
+//! ever fetched. Older revisions are in a separate list, which takes no memory for a key that was written once.
 //!
 //! # Example
 //! A key put at revision 2, put at 3, deleted at 5 and put again at 7 has two *generations*, each from a creation to a deletion:
@@ -148,7 +148,7 @@ impl KeyIndex {
         Revision { main: self.main, sub: self.sub }
     }
 
-    /// The state of the key at revision `at`.
+    /// The state of the key at revision `at`; `None` if the key did not exist then.
     pub fn at(&self, at: i64) -> Option<KeyState> {
         if self.main <= at {
             return self.current();

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - Only counts at past revisions are remembered, and those never change. The counts therefore affect the cost of a Range, but never its
-//!   result, so apply may use them.
+//! - Only counts at revisions before the newest are remembered, and those never change. The counts therefore affect the cost of a Range,
+//!   but never its result, so apply may use them.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -39,8 +39,9 @@ struct Counted {
 #[derive(Debug, Default)]
 pub(super) struct PageCount {
     /// A count from an earlier page: a key, and the number of keys from there to the end of the range. When the walk over the index reaches
-    /// that key, this number is added to the keys counted so far, which gives `total`.
+    /// that key, this number is added to the keys counted so far.
     rest: Option<(Vec<u8>, i64)>,
+    /// The resulting sum: the number of keys in the whole range.
     total: Option<i64>,
     /// The first key of the next page, and the number of keys before it.
     next_page: Option<(Vec<u8>, i64)>,
