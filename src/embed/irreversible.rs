@@ -25,11 +25,11 @@
 //! |---|---|---|
 //! | write a node's identity, key or record | it goes to the directory that was locked and read | `bootstrap::locked_dir` |
 //! | write a member's identity, or mark it as removed | the path still leads to its lock | `storage::dir` |
-//! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none knows of a cluster, and none has left one | `bootstrap` |
+//! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none knows of or has left a cluster | `bootstrap` |
 //! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
 //! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and its cluster was never seen running | `recovery::self_restore` |
 //! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
-//! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows of an earlier start | `cluster::member` |
+//! | start a node's server empty | named by the decision or a promotion; its node and peers know of no earlier start | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows of an earlier start | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
 //! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a replacement on its machine, has stalled, is drained, or is being moved | `reconcile` |
