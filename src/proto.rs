@@ -339,12 +339,12 @@ impl EncodedKv {
     }
 }
 
-/// The encoded size of a field that has `len` bytes, and a tag of one byte.
+/// The encoded size of a length-delimited field with `len` bytes of content. The field's tag must fit in one byte.
 pub(crate) fn field_len(len: usize) -> usize {
     1 + prost::encoding::encoded_len_varint(len as u64) + len
 }
 
-/// Extracts the key from a prefix of an encoded pair; `None` if the prefix does not contain the whole key.
+/// Extracts the pair's key from `head`, the first bytes of an encoded pair; `None` if they do not contain the whole key.
 pub(crate) fn leading_key(head: &Bytes) -> Option<Bytes> {
     let mut rest = head.as_ref();
     let (1, WireType::LengthDelimited) = decode_key(&mut rest).ok()? else { return None };

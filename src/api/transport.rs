@@ -22,8 +22,8 @@
 //! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
 //!   reaches a limit has to wait, is refused or is disconnected; other peers are unaffected.
 //! - *Patient*: a peer may read slowly or pause. Its connection is then closed only during a [shortage of memory](super::limits::unread),
-//!   or if the peer stays silent after a [ping](keepalive). The exception is a read that holds up compaction, such as a snapshot: it is
-//!   abandoned if its client reads nothing for [`STREAM_STALL`](super::grpc::STREAM_STALL).
+//!   or if the peer stays silent after a [ping](keepalive). The exception is a read that holds up compaction, such as a snapshot: that read
+//!   is abandoned if its client reads nothing for [`STREAM_STALL`](super::grpc::STREAM_STALL).
 //! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
@@ -114,7 +114,7 @@ const TLS_HANDSHAKE: u8 = 22;
 /// minutes.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
-/// TCP keepalive: the idle time before the first probe, the interval between probes, and the number of unanswered probes allowed.
+/// TCP keepalive: the idle time before the first keepalive packet, the interval between packets, and the number that may go unanswered.
 const TCP_PROBE_AFTER: Duration = Duration::from_secs(60);
 const TCP_PROBE_INTERVAL: Duration = Duration::from_secs(20);
 const TCP_PROBES: u32 = 3;
@@ -241,7 +241,7 @@ impl Listener {
     }
 
     /// Like [`with_optional_tls`](Self::with_optional_tls), for an `http` and an `https` URL with the same address. Changes this listener
-    /// in place, and returns the listener for the second URL, which shares this one's socket.
+    /// in place, and returns another for the second URL. Both share one socket.
     ///
     /// # Errors
     /// `Config` for a Unix socket.
@@ -389,7 +389,7 @@ struct Connections {
 }
 
 impl Connections {
-    /// Serves a connection on the next thread, until it ends or `closing` is cancelled.
+    /// Serves a connection on the thread that `threads` picks, until it ends or `closing` is cancelled.
     ///
     /// # Errors
     /// If the socket cannot be moved to the other thread.
@@ -399,7 +399,7 @@ impl Connections {
         closing: CancellationToken,
         serve: impl FnOnce(SocketStream) -> F + Send + 'static,
     ) -> io::Result<()> {
-        // `runtime` is `None` if the connection stays on this thread. `counted` counts the connection in its thread's load until it is
+        // `runtime` is `None` if the connection stays on this thread. The connection counts towards its thread's load until `counted` is
         // dropped.
         let (runtime, counted) = self.threads.next();
         // Boxed, or the task would hold the connection's future twice.

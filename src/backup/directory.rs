@@ -10,7 +10,8 @@
 //! ```
 //!
 //! A directory is either exclusive or shared. An exclusive directory stays locked for as long as its process uses it. A shared directory is
-//! used by several processes, which lock it for each backup. A shared directory may be unavailable between backups.
+//! used by several processes, which lock it for each backup. A shared directory may be unavailable between backups. A process that only
+//! reads takes no lock.
 //!
 //! # Invariants
 //! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
@@ -61,14 +62,14 @@ pub(super) struct BackupDirectory {
     /// The directory lock. It is `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is
     /// finished or removed.
     lock: Option<Arc<files::DirLock>>,
-    /// Whether a listing of the backups fails if the directory is missing. Otherwise the listing is empty, unless `has_existed` is set.
+    /// Whether a listing of the backups fails if the directory is missing. If neither this nor `has_existed` is set, the listing is empty.
     must_exist: bool,
     /// Whether the directory is known to have existed at some time. If so, it is not created again.
     has_existed: AtomicBool,
     keys: Keys,
     /// Caches the cluster and [timeline](crate::raft::timeline) of each backup, so that a listing need not read every file again.
     heads: Heads,
-    /// Counts the responses of the file system, by which a caller tells a slow store from a hung one.
+    /// Counts the responses of the file system, so that a caller can tell a slow store from a hung one.
     progress: Progress,
 }
 
@@ -175,7 +176,7 @@ fn prepare(path: &Path) -> Result<files::DirLock> {
     owner.give(&path.join("LOCK"));
 
     remove_unfinished(path)?;
-    // Create the file now, so that it can be overwritten even when the disk is full.
+    // Create `last-try` now, so that it can be overwritten even when the disk is full.
     if !path.join(LAST_TRY).exists()
         && let Err(error) = files::write_whole(path, LAST_TRY, &[b' '; LAST_TRY_BYTES])
     {
@@ -256,8 +257,8 @@ impl BackupStore for BackupDirectory {
         }
         self.heads.complete(backups, self.concurrency(), |backup| {
             let head = self.open(&backup.name).and_then(|file| format::head(file, &backup.path));
-            // A backup whose head is unreadable is still listed, without its cluster and timeline. `if_usable` fails the listing only for a
-            // shortage of descriptors or threads.
+            // A backup whose header is unreadable is still listed, without its cluster and timeline. `if_usable` fails the listing only for
+            // a shortage of descriptors or threads.
             if_usable(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")))
         })
     }

@@ -158,6 +158,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
     // `member` is a link, use only the owner of its target. Otherwise the owner of the data directory could obtain root's files by linking
     // to them.
     let owner = if member.is_symlink() { Owner::of(&member) } else { Owner::of(&member).or(&parent) };
+    // The new member's separate WAL directory, if there is one, with its owner.
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
     let restore = |plan| restore_planned(file, plan, options, destination, takeover, &owner);
@@ -183,7 +184,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
             }
         }
 
-        // If root runs the restore, give the new parent directories, the member and the log to the users who own those places.
+        // If root runs the restore, give the new parent directories, the member and the WAL to the users who own those places.
         parent.give_created();
         for path in restored.aside.iter().chain([&member]) {
             owner.give(path);
@@ -229,9 +230,9 @@ pub(super) fn restore_planned(
     };
     let source = Restorable::open(file, options)?;
 
-    // The takeover may be a rollback: a restore over a cluster's data directory, which gives up all later writes of that cluster. With
-    // `--latest` and a shipped log, the operator asks for all writes, so `of_latest` turns the rollback into a restore that does not give
-    // them up. This is decided only here, because only the store can tell whether the cluster has shipped its log.
+    // The takeover may be a rollback: a restore over a cluster's data directory, which gives up all later writes of that cluster. But
+    // `--latest` with a shipped log asks for all writes, so `of_latest` then turns the rollback into a restore that keeps them. This cannot
+    // be decided earlier, because only the store can tell whether the cluster has shipped its log.
     let takeover = &match &plan {
         Some(RestorePlan { chain, catalog, .. }) if options.latest && options.to_revision.is_none() && options.to_time.is_none() => {
             takeover.of_latest(chain.end.cluster_id, catalog.logs.contains_key(&chain.end.key()))
@@ -240,8 +241,8 @@ pub(super) fn restore_planned(
     };
 
     // The new cluster must start above every known revision: those in the backup stores (`catalogs`), those in the data directory, and
-    // those that a recovery has seen on other servers (`surveyed`). A recovery has already read the store. Without a plan it reuses that
-    // content, because the store may hang.
+    // those that a recovery has seen on other servers (`surveyed`). A recovery without a plan reuses the listing that it has already made,
+    // because the store may hang.
     let catalogs = match &plan {
         None if takeover.is_recovery() => takeover.store.iter().map(|content| content.catalog.clone()).collect(),
         plan => known_stores(file, plan.as_ref(), options),
@@ -480,8 +481,8 @@ impl NewMember<'_> {
 
         // A large delete takes much memory, and the allocator may keep that memory after the restore. A member that starts next in this
         // process would need as much again to index the deleted keys, and might pass its `memory-ceiling`. A bump compacts the whole
-        // history anyway, so drop those keys now. A delete of less than a quarter of all keys, which is a third of the remaining ones,
-        // leaves enough room.
+        // history anyway, so drop those keys now. There is enough room without this if the delete removed less than a quarter of all keys,
+        // which equals a third of the remaining `keys()`.
         if self.options.bump_revision > 0 && largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
             // `reset` has changed only the stored state, so open it again.
             drop(state);
@@ -492,7 +493,7 @@ impl NewMember<'_> {
         Ok(cluster)
     }
 
-    /// The new cluster for the state that `backup` describes.
+    /// The new cluster for the state that `backup` describes. The counts of keys and alarms in its `restored` are left at 0.
     fn cluster_of(&mut self, backup: &Summary, replayed_entries: u64) -> Result<NewCluster> {
         let revision = (self.first_revision)(backup.header.revision)?;
         let (identity, seed) = self.new_identity(backup, replayed_entries)?;
@@ -502,8 +503,8 @@ impl NewMember<'_> {
         let of_timeline = timeline.as_ref().map(|timeline| (META_TIMELINE, timeline.encode_to_vec().into()));
         let metas = compacted.into_iter().chain(of_timeline).chain([seed.membership_meta()]).collect();
 
-        // The new cluster is a successor if it claims the backup's cluster. A snapshot in etcd's format has the cluster id 0, and then any
-        // claim counts, because such a restore can claim only the cluster of the data directory.
+        // The new cluster is a successor if it claims the backup's cluster. A snapshot in etcd's format has the cluster id 0. In that case
+        // any claim counts, because such a restore can claim only the cluster of the data directory.
         let is_on_source = |fork: &Fork| fork.is_claim() && [0, fork.cluster_id].contains(&backup.header.cluster_id);
         let is_successor = timeline.as_ref().is_some_and(|timeline| timeline.forks.iter().any(is_on_source));
 
@@ -559,7 +560,8 @@ impl NewMember<'_> {
     /// 2. Build a fork for each of them, and for the backup's timeline. At first these forks are all claims.
     /// 3. Withdraw the unintended claims, with [`Takeover::limit_claims`].
     ///
-    /// Data in etcd's format skips these steps, because it records no timeline.
+    /// Data in etcd's format skips these steps, because it records no timeline. The result is then `None`, unless the operator has decided
+    /// on forks.
     fn timeline(&self, backup: &Summary, first_revision: i64) -> Option<Timeline> {
         // Data in etcd's format records no timeline to fork from, so all of it counts as the new cluster's own. A timeline is needed only
         // to hold the forks that the operator has decided on.
@@ -576,26 +578,27 @@ impl NewMember<'_> {
         }
         let peer_urls = self.options.peer_urls();
         let stored: Vec<_> = self.catalogs.iter().flat_map(Catalog::states).collect();
-        // The last stored point of each timeline that the new one supersedes: those related to the backup, and those that are given up.
+        // Step 1: find the last stored point of each timeline that the new one replaces: those related to the backup, and those that are
+        // given up.
         let mut replaced = lineage::replaced_by(&source, &stored, &self.takeover.given_up);
-        // A bystander is a copy of the cluster that has run only on other machines. Do not replace its backups, so that the health report
-        // keeps warning of them.
+        // A bystander is a copy of the cluster that has run only on other machines. The new timeline does not replace a bystander's, so
+        // that the health report keeps warning of its backups.
         let bystanders = lineage::bystanders(&stored, &peer_urls);
         replaced.retain(|point| !bystanders.contains(&point.cluster_id));
 
         // A restore to a revision may have applied only a part of its last entry, so the fork is placed one entry earlier.
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
-        // Build the forks, one for each timeline that the new one continues or replaces. At first each of them claims to replace its
-        // cluster. The new cluster also inherits the claims of the clusters that the operator gives up.
+        // Step 2: build the forks, one for each timeline that the new one continues or replaces. The new cluster also inherits the claims
+        // of the clusters that the operator gives up.
         let mut takeover = self.takeover.clone();
         takeover.inherit(lineage::readable(&stored).map(|(_, other)| (other.point.cluster_id, &other.forks[..])));
         let forks = takeover.forks(parent, backup.header.applied.term, &replaced);
         let mut timeline =
             Timeline { first_revision, peer_urls, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
 
-        // Then withdraw the unintended claims, such as those on `strangers`: clusters that share the store, but that no claim connects with
-        // the backup's cluster.
+        // Step 3: withdraw the unintended claims, such as those on `strangers`: clusters that share the store, but that no claim connects
+        // with the backup's cluster.
         let strangers = lineage::readable(&stored).filter(|(_, other)| !source.is_of_family(other));
         let strangers: Vec<u64> = strangers.map(|(_, other)| other.point.cluster_id).collect();
         takeover.limit_claims(&mut timeline.forks, source.point.cluster_id, &strangers);

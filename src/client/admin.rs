@@ -1,8 +1,9 @@
 //! Administration: members, leadership, users and roles.
 //!
 //! Once authentication is enabled, these calls need the role `root`. Besides etcd's errors for each call, a change can fail like
-//! [`Client::put`], and a query like [`Client::get`]: a node's client, for example, refuses them at once while the store cannot serve them.
-//! The servers of the [embedded mode](crate::embed) are changed through their [`Node`](crate::embed::Node) instead.
+//! [`Client::put`], and a query like [`Client::get`]. For example, an embedded node's client fails at once while the store cannot serve the
+//! call. To change the set of servers in the [embedded mode](crate::embed), use a [`Node`](crate::embed::Node) instead of the membership
+//! calls.
 
 use super::{Client, Secret};
 use crate::config::Url;

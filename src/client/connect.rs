@@ -14,8 +14,8 @@ use crate::runtime::executor::Executor;
 
 /// # Connections
 impl Client {
-    /// Creates a client of a remote quorate or etcd cluster. The first call connects to the first endpoint that accepts a connection, which
-    /// is then used until it fails.
+    /// Creates a client of a remote quorate or etcd cluster. The client connects when it is first used, to the first endpoint that accepts
+    /// a connection. It keeps that endpoint until the endpoint fails.
     ///
     /// The current tokio runtime runs the client's connections and timers. The client's calls work on any executor while that runtime is
     /// running, and fail with [`Error::Stopped`] once it has shut down.
@@ -32,8 +32,8 @@ impl Client {
     /// As [`remote`](Self::remote), on the given runtime.
     pub(crate) fn remote_on(executor: Executor, endpoints: Endpoints, mut options: RemoteOptions) -> Result<Client> {
         options.tls.resolve_paths();
-        // The sentinel is a future that must run on the runtime. It completes when the last client is gone, and then releases the executor.
-        // If the runtime drops it earlier, that tells the client that its runtime has shut down.
+        // The sentinel is a future that must run on the runtime. It completes when the last client is gone, and `keep_runtime` then
+        // releases the executor. If the runtime drops the sentinel earlier, the client knows that its runtime has shut down.
         let (shutdown, sentinel) = RuntimeShutdown::with_sentinel();
         let client = {
             let _entered = executor.handle.enter();
@@ -65,6 +65,7 @@ impl Client {
     /// # Errors
     /// `Config` for a remote client, which logs in with [`RemoteOptions`], and for an empty name.
     pub fn as_user(&self, name: &str) -> Result<Client> {
+        // Unlike `target`, `nearest` returns the member in this process even while a node's calls bypass that member.
         match self.backend.nearest() {
             Target::InProcess(member) if !name.is_empty() => {
                 let member = member.acting_as(Identity::User(name.into()));

@@ -97,11 +97,11 @@ impl Client {
 }
 
 impl Registration {
-    /// Changes the key's value, in the background and for all later tenures. The current tenure continues. Of several values in quick
-    /// succession, only the last may be written.
+    /// Changes the key's value, in the background and for all later tenures. The current tenure continues. If several values are set in
+    /// quick succession, all but the last may be skipped.
     pub fn set_value(&self, value: impl AsRef<[u8]>) {
         let value = copied(value);
-        // Store the value, and wake the background task only if the value differs from the previous one.
+        // Send the value to the background task, and wake the task only if the value differs from the previous one.
         self.1.send_if_modified(|current| std::mem::replace(current, value) != *current);
     }
 }
@@ -155,7 +155,8 @@ enum Claim {
     Leadership { election: Bytes, value: Bytes },
 }
 
-/// The last tenure or permanent error; `None` while an attempt is in progress.
+/// The last tenure, which may have ended, or the last *permanent* error: one that needs an operator, although retries continue. `None` at
+/// first, and while a candidacy campaigns.
 type State = Option<Result<Tenure>>;
 
 /// The handle of the task that maintains a [`Claim`]: a registration or a candidacy.
@@ -247,7 +248,7 @@ impl KeeperTask {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
                     // After an earlier tenure, do not take the key back from another session, or the two would keep overwriting each other.
-                    // Lease 0 means that the key has no lease.
+                    // `held_with` is the earlier tenure's lease, and 0 means that the key has no lease.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.wait_while(key, is_taken).await?;
                 }

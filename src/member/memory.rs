@@ -1,4 +1,4 @@
-//! Counts the index of keys and the leases against `memory-limit`, and bounds them by `memory-ceiling`.
+//! Counts the memory of the state (the key index and the leases) against `memory-limit`, and bounds it by `memory-ceiling`.
 //!
 //! The state's memory is subtracted from the pool for clients' connections and requests. If `memory-ceiling` is set, the state also has a
 //! *bound*, at which the store counts as full and refuses puts. The bound must cover the state plus a *reserve* for the larger of two jobs
@@ -9,10 +9,11 @@
 //! | deleting all keys in one revision, as when their lease expires | their tombstones, until they are written |
 //! | installing a snapshot, if there are other members | a second state |
 //!
-//! A compaction keeps the keys that were deleted exactly at its revision. Suppose that a client deletes many keys from a full store, and
-//! compacts at that revision. Freeing those keys needs a compaction at a later revision, but a full store accepts no write that would
-//! create one. To avoid this deadlock, those keys count as *reclaimable*, and are not held against the first write after the compaction. If
-//! the state is then at its bound, the member compacts one revision further, which frees them.
+//! A compaction does not free the keys that were deleted exactly at its revision. Suppose that a client deletes many keys from a full
+//! store, and compacts at that revision. Freeing those keys needs a compaction at a later revision, but a full store accepts no write that
+//! would create one. To avoid this deadlock, those keys count as *reclaimable*, and are not held against the first write after the
+//! compaction. That write creates a later revision. If the state is then at its bound, the member compacts at that revision, which frees
+//! the keys.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -27,7 +28,8 @@ use crate::util::sync::lock;
 /// How often the state's memory is measured.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writes also trigger a measurement after this many bytes of records, because small keys can add tens of megabytes in one interval.
+/// With a ceiling, writes also trigger a measurement after this many bytes of records, because small keys can add tens of megabytes in one
+/// interval.
 const RECOUNT_BYTES: u64 = 256 << 10;
 
 /// The memory of a lease, including its entry in the cache of the backend.
@@ -39,7 +41,7 @@ const ATTACHED_KEY_BYTES: usize = 80;
 /// Tells writers whether the state has reached its bound.
 #[derive(Default)]
 pub(super) struct StateBound {
-    /// The value of [`written_bytes`] when a writer last counted the state.
+    /// The value of [`written_bytes`] when a writer last measured the state.
     counted_at: AtomicU64,
 }
 
@@ -47,7 +49,7 @@ impl StateBound {
     pub fn is_reached(&self, ctx: &MemberContext) -> bool {
         let Some(ceiling) = &ctx.options.budget.memory.ceiling else { return false };
         let written = written_bytes(ctx);
-        // While the store is full, count at every write, to notice at once when memory has been freed.
+        // While the store is full, measure at every write, to notice at once when memory has been freed.
         if ceiling.is_full() || self.counted_at.load(Relaxed).abs_diff(written) >= RECOUNT_BYTES {
             self.counted_at.store(written, Relaxed);
             count(ctx);
@@ -97,7 +99,7 @@ pub(super) fn deletion_bytes(ctx: &MemberContext, keys: usize) -> usize {
     ctx.store().deletion_memory(keys).saturating_sub(2 * ctx.options.budget.unwritten_bytes)
 }
 
-/// Counts the state until the member stops, and logs when memory gets low.
+/// Measures the state periodically until the member stops, and logs when memory gets low.
 pub(super) async fn count_state(ctx: Arc<MemberContext>) {
     let mut was_low = false;
     loop {
@@ -119,6 +121,7 @@ pub(super) async fn count_state(ctx: Arc<MemberContext>) {
 pub(super) fn low_memory(ctx: &MemberContext) -> Option<LowMemory> {
     let budget = &ctx.options.budget;
     let memory = &budget.memory;
+    // The ceiling in bytes, and the percentage of its bound that is used.
     let of_ceiling = |ceiling: &Ceiling| (ceiling.bytes() as u64, (ceiling.fill() * 100.0) as u64);
     memory.is_low().then(|| LowMemory {
         state_bytes: memory.used(Part::State) as u64,

@@ -12,8 +12,8 @@
 //! If the mirror's answer is too old, the read goes to a server. If the server's answer is too old, the read is repeated as a linearizable
 //! one. With the setting `orders_reads`, every forwarded read is linearizable from the start.
 //!
-//! Neither revision applies while the store is *lost*, that is, while the node's probes find it unreachable. A `grpc-proxy` has no such
-//! probes, so it never counts the store as lost.
+//! Reads are not checked against these revisions while the store is *lost*, that is, while the embedded node's probes find it unreachable.
+//! A `grpc-proxy` has no such probes, so it never counts the store as lost.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -69,6 +69,8 @@ struct AnyResponse {
 }
 
 /// Builds the proxy's methods. [`read_within`] and [`write_within`] make a large response wait for memory in the caller's account.
+/// `read_within` may repeat its call, and returns the response with a ticket for that memory. `write_within` makes its call once, and is
+/// also used for some calls that only read.
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
     let ending = proxy.clone();
@@ -226,7 +228,8 @@ impl Proxy {
         }
     }
 
-    /// Forwards a Txn. A serializable one has to see the last write through this proxy. With `orders_reads`, it is made linearizable.
+    /// Forwards a Txn. A read-only, serializable one has to see the last write through this proxy, and is repeated as a linearizable one if
+    /// it does not. With `orders_reads`, it is linearizable from the start.
     async fn txn(&self, client: Client, mut request: TxnRequest) -> Result<TxnResponse> {
         let written = self.written.load(Ordering::Relaxed);
         let must_be_recent = self.orders_reads || (written > 0 && !client.is_store_lost());
@@ -268,8 +271,8 @@ impl Proxy {
         let shown = self.shown.load(Ordering::Relaxed);
         let local = client.range_from(mirror, &request).await.filter(|response| revision(response) >= shown || client.is_store_lost());
 
-        // Forward the read unless the mirror's answer is new enough. An answer that has reached `shown` but not `written` is kept as a
-        // fallback.
+        // `local` is `None` if the mirror has no answer, or one older than `shown`. Use `local` if it has also reached `written`. Otherwise
+        // forward the read, and keep `local` as a fallback.
         let response = match local {
             Some(local) if revision(&local) >= written || client.is_store_lost() => local,
             local => match (self.forward_range_from(&client, request, written.max(shown)).await, local) {
@@ -331,8 +334,8 @@ impl Proxy {
         kv::check_range_stream(&request)?;
         let (response, ticket) = self.range_within(&call, &request).await?;
         let response = RawMessage::of(&RangeStreamResponse { range_response: Some(response) });
-        // The ticket holds the memory that was reserved for the response. Keep it until the connection takes the response. Only from then
-        // on is the response's memory charged to the connection.
+        // The ticket holds the memory that was reserved for the response. Keep it until the connection takes the response, and is charged
+        // for that memory.
         let take = async move {
             drop(ticket);
             Ok(response)

@@ -27,8 +27,8 @@ use super::{Membership, StoredChange};
 pub(crate) const META_ATTRIBUTES: &[u8] = b"member/attributes/";
 const META_REMOVED: &[u8] = b"member/removed/";
 
-/// The size limit, in bytes, for the names and URLs of all members combined, and also for one member's attributes. Either is stored as a
-/// single metadata value, with some room left for the enclosing message.
+/// The size limit, in bytes, for the names and URLs of all members combined, and also for one member's attributes. Each of the two must fit
+/// in a single metadata value, with some room left for the enclosing message.
 const MEMBERS_BYTES_MAX: usize = META_BYTES_MAX - 1024;
 
 /// Bytes that a member takes in a stored membership in addition to its fields: its id, as the key of its entry and in up to two sets of
@@ -40,7 +40,7 @@ pub(crate) fn can_be_stored<'a>(members: impl IntoIterator<Item = &'a Member>) -
     members.into_iter().map(|member| member.encoded_len() + MEMBER_OVERHEAD).sum::<usize>() <= MEMBERS_BYTES_MAX
 }
 
-/// Published attributes and removed ids. Holds one id for each member that the cluster has ever had.
+/// Published attributes, removed ids and the timeline. Holds one id for each member that the cluster has ever had.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     attributes: BTreeMap<u64, MemberAttributes>,
@@ -113,7 +113,7 @@ impl Members {
     }
 
     /// Records a member's attributes, if the member belongs to the cluster and they are small enough to be stored. An incarnation that is
-    /// already known is kept. Returns the metadata entry to store.
+    /// already known is kept. Returns the metadata entry to store, or `None` if nothing was recorded.
     pub(super) fn publish(&mut self, attributes: &MemberAttributes, membership: &Membership) -> Option<StoredChange> {
         if membership.get_node(&attributes.id).is_none() || attributes.encoded_len() > MEMBERS_BYTES_MAX {
             return None;

@@ -1,10 +1,11 @@
-//! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
+//! Decides the next step for a server's data directory: start the server, wait, set the data aside, or install it. The logic does no I/O,
+//! and is the same for the standalone and the embedded mode.
 //!
 //! - Data is *set aside* when its server joins another cluster: the files are kept in a subdirectory.
 //! - A *staged* cluster is one that a recovery builds in a separate directory. It is *installed* when it replaces the current server.
 //! - A restored or staged cluster is the *successor* of the cluster that it replaces, its *predecessor*.
-//! - When servers of two clusters *meet*, [the rule](crate::recovery::rule) compares their logs. Its *verdict* says what a server does
-//!   about the other cluster.
+//! - When servers of two clusters *meet*, [the rule](crate::recovery::rule) compares their logs. Its *verdict* tells a server how to treat
+//!   the other cluster.
 //!
 //! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
 //! the order of the checks, and this design keeps that order in one place:
@@ -14,14 +15,14 @@
 //! | 1 | [`Predecessor`](Check::Predecessor) | It may take long, and the answers of the peers must be fresh. |
 //! | 2 | [`Peers`](Check::Peers) | Old servers that start together could elect a leader, and accept writes. |
 //! | 3 | [`Log`](Check::Log) | Data is given up only on a verdict about the whole log of the stopped server. |
-//! | 4 | [`Store`](Check::Store) | The successor's servers may be down. A rolling restart skips it, and does not depend on the store. |
+//! | 4 | [`Store`](Check::Store) | The successor's servers may be down. Skipped if a peer has a leader, as in a rolling restart. |
 //!
 //! For a staged cluster, checks 2 and 3 are swapped: saving the replaced server's data is slow, and the peers' answers must be fresh.
 //!
 //! For example, cluster A ran on a, b and c. While a and b were down, an operator recovered cluster B from c, and B has taken writes. Now
 //! server a starts. It was not restored, so it has no predecessor to wait for. It asks its peers and meets c, and the rule tells it to join
 //! B. The verdict also holds for a's whole log, so a's data is set aside. If c is down too, no peer answers, and a reads the backup store
-//! instead. It finds B's writes there, so it starts but refuses writes.
+//! instead. It finds B's writes there, and therefore refuses writes after it has started.
 //!
 //! # Invariants
 //! - A server is neither started nor installed until all applicable checks have run.
@@ -68,7 +69,8 @@ pub(crate) struct Peers {
     pub running_predecessor: Option<String>,
 }
 
-/// The verdict on the whole log of a stopped server. For a staged cluster, the verdict is about the server being replaced.
+/// The verdict on the whole log of a stopped server. For a staged cluster, the verdict is about the server being replaced. `Stays` means
+/// that the server keeps its data, so a staged cluster cannot be installed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Stays,
@@ -116,7 +118,7 @@ pub(crate) enum Step {
     /// Decide again after this delay.
     Wait(Duration, String),
     Start,
-    /// Keep the data beside the directory, and join the running cluster as a new server.
+    /// Set the data aside, and join the running cluster as a new server.
     SetAside(String),
     /// Put the staged cluster in the place of the current server.
     Install,
@@ -174,7 +176,7 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         return Step::Wait(ROLLBACK_POLL, reason);
     }
 
-    // The first arm that matches gives the reason: damage takes precedence over the predecessor, and the predecessor over other URLs.
+    // The first arm that matches gives the reason: damage takes precedence over the predecessor, and the predecessor over `Moved`.
     match (&facts.obstacle, predecessor) {
         (Some(Obstacle::Damaged), _) => Step::Fail(
             "a recovery has found this member's data damaged: run `quorate cluster recover` again for the best source that is left".into(),
@@ -185,7 +187,8 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
             "this member's data is that of a cluster at other URLs, such as {url}, so it does not start. If it is a copy, or has moved, run \
              `quorate cluster recover` to make it a cluster of the listed members; otherwise correct initial-cluster"
         )),
-        // A peer with a leader shows that the cluster is running, as in a rolling restart. The store is then not read.
+        // A peer with a leader shows that the cluster is running, as in a rolling restart. The store is then not read, so that such a
+        // restart does not depend on it.
         (None, Activity::Stopped | Activity::Unknown) if peers.has_leader || facts.has_read_store => Step::Start,
         (None, Activity::Stopped | Activity::Unknown) => Step::Check(Check::Store),
     }

@@ -1,4 +1,11 @@
-//! Opens, connects and closes the components of a member below its listeners.
+//! Opens, connects and closes the components of a member, apart from its listeners.
+//!
+//! `OpenMember::open` takes these steps:
+//!
+//! 1. It locks the data directory.
+//! 2. It reads the member's identity. A new member first derives one, or obtains one from the cluster that it joins.
+//! 3. It opens the log and the state, and checks that the data is this member's.
+//! 4. It calls `assemble`, which starts the background writer, Raft, the member and the peer transport.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -44,8 +51,8 @@ pub(super) mod client_port;
 pub(super) mod memory;
 
 /// Where a member without data gets its identity. `Founder` and `Promoted` are servers of embedded nodes. Their [`OtherVotersAt`] is the
-/// node's record that the cluster has had other voters. That record reveals a data directory that was rolled back to a time when this
-/// member was the only voter. With such a directory, the member would elect itself.
+/// node's record that the cluster has had other voters. The record detects a data directory that was rolled back to a time when this member
+/// was the only voter. With such data, the member would elect itself.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     /// The identity is derived from the configuration.
@@ -99,8 +106,8 @@ pub(crate) struct OpenMember {
 }
 
 impl OpenMember {
-    /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until the start is
-    /// cancelled. `node_tls` replaces the configured certificates.
+    /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until the start is cancelled.
+    /// `node_tls`, if given, replaces the configured certificates.
     pub(super) async fn open(
         config: &Config,
         node_tls: Option<Tls>,
@@ -117,7 +124,8 @@ impl OpenMember {
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
 
-        // The steps are boxed, because nested futures count towards the compiler's recursion limit.
+        // The steps are boxed, because nested futures count towards the compiler's recursion limit. `given_up` returns whether to stop
+        // waiting for other members.
         let given_up = cancellation.given_up;
         let mut dir = Box::pin(open_directory(config, origin, &mut tls, given_up)).await?;
         // Generated certificates are stored in the data directory, so they could not be loaded earlier.
@@ -138,9 +146,11 @@ impl OpenMember {
         ignore_full_disk(dir.claim_log())?;
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
+        // `forcing` is the stored progress of `--force-new-cluster`. The start also counts as forced if an earlier one was interrupted
+        // after it had stored the new cluster id.
         let forcing = dir.forcing()?;
         let is_forced = config.force_new_cluster || super::force_new_cluster::half_left_cluster(forcing, &identity).is_some();
-        // Refuse the directory of another member or another cluster. A member that cannot have a write yet has nothing to protect.
+        // Refuse the directory of another member or another cluster. A blank member (see `is_blank`) has nothing to protect.
         if matches!(origin, Origin::Configured) && !is_forced && !is_blank(&identity, &wal, &machine) {
             super::misplaced::check(config, &identity, &membership, &connector).await?;
         }
@@ -299,9 +309,9 @@ impl OpenMember {
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
 
-        // A new log gets the initial membership, unless the member joins an existing cluster. There is one exception: with
-        // `initial-cluster-state=auto`, the member that bootstraps is marked as `joined` too, and is recognized by having `member_ids`:
-        // the ids that it has collected from all initial members.
+        // A new log gets the initial membership, unless the member joins an existing cluster. With `initial-cluster-state=auto`, the member
+        // that bootstraps is marked as `joined` too. It is recognized by having `member_ids`, the ids that it has collected from all
+        // initial members.
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
         if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;

@@ -5,13 +5,14 @@
 //! _etcd-server._tcp.DOMAIN        members with http peer URLs
 //! ```
 //!
-//! `discovery-srv-name` adds `-NAME` to both service names. A member finds its own record by the addresses of its peer URLs. It names the
-//! other members by numbers until they publish their own names.
+//! `discovery-srv-name` adds `-NAME` to both service names. A member finds its own record by the addresses of its peer URLs. It uses
+//! numbers as the names of the other members until they publish their own names.
 //!
 //! # Invariants
 //! - A failed lookup never shortens the list of members, because members with different lists would bootstrap different clusters. Both
 //!   services are taken from the same domain of the resolver's search list, and the member exits if the lookup of either fails there. A
-//!   name server's refusal is not a failure, but counts as "no records". A record whose host has no address yet is kept.
+//!   name server's refusal counts as "no records", and is reported as an error only if no lookup finds any. A record whose host has no
+//!   address yet is kept.
 
 use std::io;
 
@@ -20,8 +21,9 @@ use crate::error::{Error, Result};
 use crate::net::dns::{REFUSED, Resolver, normalized};
 use crate::runtime::tasks::join_few;
 
-/// The URLs in the records of a service, with and without TLS, sorted. `name` is the suffix of the service's name, or empty. The resolver's
-/// search list expands the DNS name into several candidates, and the URLs come from the first candidate that has any.
+/// The URLs in the records of a service, with and without TLS, sorted. `name` is the value of `discovery-srv-name`, and may be empty. The
+/// resolver's search list expands the DNS name into several candidates, and the URLs come from the first candidate that has records. The
+/// list is empty if all lookups succeed without finding any.
 ///
 /// # Errors
 /// `Config` if a lookup fails, and the list may therefore be incomplete.

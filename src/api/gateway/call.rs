@@ -118,7 +118,8 @@ impl Call {
         Ok(Call { driver, state: State::Head(response), usage: usage.clone() })
     }
 
-    /// The next message of the response, which must not be [large](Self::peek_large); `None` when the call has succeeded.
+    /// The next message of the response; `None` when the call has succeeded. The message is buffered whole, so first check with
+    /// [`peek_large`](Self::peek_large) that it is not large.
     ///
     /// # Errors
     /// The status of a call that has failed.
@@ -130,7 +131,8 @@ impl Call {
     }
 
     /// Waits for the next message, and returns its size if it is *large*: above [`PIECE_BYTES`]. Serializing a message takes several times
-    /// its size, so the caller must [`read`](Self::read) a large one in pieces, beginning with its gRPC [`PREFIX`].
+    /// its size, so the caller must [`read`](Self::read) a large one in pieces, beginning with its gRPC [`PREFIX`]. Returns `None` for a
+    /// smaller message, and when the call has succeeded.
     ///
     /// # Errors
     /// The status of a call that has failed.

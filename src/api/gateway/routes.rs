@@ -155,6 +155,7 @@ pub(super) fn to_json(descriptor: MessageDescriptor, message: Bytes) -> Result<V
     Ok(json)
 }
 
+/// The status for a response that cannot be converted to JSON.
 pub(super) fn unusable(err: &dyn std::fmt::Display) -> Status {
     Status::internal(format!("grpc: failed to unmarshal the received message: {err}"))
 }

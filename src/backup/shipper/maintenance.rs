@@ -7,7 +7,7 @@
 //!    and the shipper makes a new base.
 //! 2. If the chain is *full*, that is, too long or too old, it begins a new chain by making a base.
 //! 3. It removes the segments that none of the newest bases needs.
-//! 4. It checks that the store could be restored without an operator, and otherwise reports a warning.
+//! 4. It checks that a restore from the backup store would need no operator, and otherwise reports a warning.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ impl Shipper {
             }
 
             // The cursor is the last log entry that the store has; its index is 0 until there is a base. Only the member that is on duty,
-            // normally the leader, maintains the store.
+            // normally the leader, maintains the store. A member that skips the round clears its problem.
             let problem = match self.cursor() {
                 Some(cursor) if cursor.index > 0 && self.maker.is_on_duty() => {
                     self.run_round(cursor).await.unwrap_or_else(|error| Some(error.to_string()))
@@ -87,8 +87,8 @@ impl Shipper {
     /// Checks the stored chain, begins a new one if it is full, and removes expired segments. Returns a problem of the store that needs an
     /// operator, if there is one.
     async fn run_round(&self, cursor: Cursor) -> Result<Option<String>> {
-        // Before it ships, a shipper *resumes*: it lists the store to find where the log ends. If it has just done so, reuse that listing,
-        // with the cursor of that time.
+        // Before it ships, a shipper *resumes*: it lists the store to find where the log ends. If it has done so since the last round,
+        // reuse that listing, with the cursor of that time.
         let resumed_from = self.state().resumed_from.take();
         let (Cursor { timeline, index, .. }, stored) = match resumed_from {
             Some(listing) => listing,
@@ -107,9 +107,9 @@ impl Shipper {
             return Ok(self.state().heartbeat_failure.clone());
         }
 
-        // The stored chain must reach `index`, the entry that had been shipped when the store was listed. Its base must be encrypted
-        // exactly if this member encrypts. A chain is also unusable if its base or last segment is unreadable, or if the base is from
-        // another release or key. Without a usable chain, `lose_chain` reports the loss and makes the shipper resume.
+        // Find a usable chain. Its base must be encrypted if and only if this member encrypts. It must reach `index`, the last entry that
+        // had been shipped when the store was listed. `is_chain_unusable` means that the base or the last segment is unreadable, or that
+        // the base is from another release or key. Without a usable chain, `lose_chain` reports the loss and makes the shipper resume.
         let has_key = self.maker.store.keys().encrypts();
         let mut catalog = stored.catalog;
         let chain = catalog.current_base(timeline, has_key).map(|base| catalog.chain(base));
@@ -135,7 +135,8 @@ impl Shipper {
         let finish = move || {
             // Remove the expired segments, which none of the newest bases needs, newest first. A base whose encryption key is missing is
             // retained, and its log must be too. So if any backup is unreadable, try to decrypt each segment. Stop at the first one that no
-            // key fits (a `Format` error), or that cannot be tried because it is in the object store's archive tier.
+            // key fits (a `Format` error), or that cannot be tried because it is in the object store's archive tier. A damaged segment is
+            // removed.
             let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
             for segment in catalog.list_expired(&*store, timeline)?.iter().rev() {
                 if stop.is_cancelled() {

@@ -58,7 +58,7 @@ impl Ceiling {
         self.needed_bytes.load(Relaxed) >= self.bound()
     }
 
-    /// The needed memory as a fraction of its bound, without the reclaimable part.
+    /// The needed memory, less its reclaimable part, as a fraction of the bound. It can thus be below 1 while `is_full` holds.
     pub fn fill(&self) -> f64 {
         self.needed_bytes.load(Relaxed).saturating_sub(self.reclaimable_bytes.load(Relaxed)) as f64 / self.bound() as f64
     }
@@ -69,10 +69,10 @@ impl ClientMemory {
     pub fn exceeds_ceiling(&self, bytes: usize) -> bool {
         let Some(ceiling) = &self.ceiling else { return false };
         let state = self.used(Part::State);
-        // The state is 0 in a process that runs no member.
+        // `state` is 0 only in a process that runs no member.
         let taken = if state == 0 { ceiling.base_bytes } else { ceiling.member_bytes + state };
-        // Always allow a quarter of the pool (or of the ceiling, if smaller), so that a store beyond its bound still serves ordinary reads
-        // and deletes.
+        // Always allow a quarter of the clients' pool, `self.bytes` (or of the ceiling, if smaller), so that a store beyond its bound still
+        // serves ordinary reads and deletes.
         bytes > ceiling.bytes.saturating_sub(taken).max(self.bytes.min(ceiling.bytes) / 4)
     }
 

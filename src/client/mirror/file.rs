@@ -1,4 +1,4 @@
-//! The file that holds a mirror: a listing, followed by the changes since.
+//! The file that holds a mirror: a *listing* of all its key-value pairs at one revision, followed by the changes since.
 //!
 //! The *origin* identifies the store and the mirrored prefixes. A *stamp* records the mirror's revision and freshness after a frame.
 //!
@@ -38,7 +38,7 @@ const HEAD_BYTES: usize = 12;
 const LISTING_FRAME_BYTES: usize = 1 << 20;
 
 /// The listing is written in several scans, to save memory. A scan takes at least `SCAN_KEYS_MIN` keys, and more if that is needed to
-/// finish in about `SCANS_MAX` scans. The number of scans is limited because each may have to count all remaining keys.
+/// finish in about `SCANS_MAX` scans. The number of scans is limited because each scan may have to count all remaining keys.
 const SCAN_KEYS_MIN: i64 = if cfg!(test) { 1 } else { 10_000 };
 const SCANS_MAX: i64 = 20;
 
@@ -226,7 +226,8 @@ impl MirrorFile {
             let mut bytes = 0;
             let mut request = RangeRequest::prefix("").with_limit(SCAN_KEYS_MIN);
             loop {
-                // The 0 is the number of bytes of values that the scan may hold in memory. The pairs are fetched one at a time below.
+                // The 0 is the number of bytes of values that the scan may hold in memory. The pairs are fetched one at a time below, with
+                // their values (`keys_only` is false).
                 let scanned = RangeScan::new(&request, pin.at(), 0).run(pin).map_err(io::Error::other)?;
                 let mut last = None;
                 for hit in scanned.hits {

@@ -95,7 +95,7 @@ impl Decoder {
         !self.buffer.is_empty()
     }
 
-    /// The next whole frame.
+    /// The next whole frame, or `None` if more bytes must be read first.
     ///
     /// # Errors
     /// If the frame's message is longer than `limit`.
@@ -130,7 +130,7 @@ pub(super) fn status(failure: Failure) -> Status {
     Status::new(failure.code.into(), failure.message)
 }
 
-/// Decodes a control message of the stream, such as a hello or a ping.
+/// Decodes a message of the stream's own protocol, such as a hello or a ping.
 pub(super) fn decode<M: Message + Default>(message: Bytes) -> io::Result<M> {
     M::decode(message).map_err(|err| io::Error::new(io::ErrorKind::InvalidData, err))
 }

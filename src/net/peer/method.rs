@@ -57,7 +57,7 @@ macro_rules! methods {
 // Each row: the tag, the method, the lane (stream) that carries it, the gRPC method for unary calls, and the message types.
 methods! {
     1 Append on Log as Append: AppendRequest -> AppendResponse,
-    // An append without entries, whose `previous` is the last entry that the receiver has acknowledged.
+    // An append without entries, whose `previous` is the last entry that the receiver has acknowledged. It uses Append's messages.
     2 Heartbeat on Control as Append,
     3 Vote on Control as Vote: VoteRequest -> VoteResponse,
     4 Propose on Bulk as Propose: ProposeRequest -> ProposeResponse,
@@ -73,7 +73,7 @@ methods! {
     14 GetSnapshot on Bulk as GetSnapshot: GetSnapshotRequest -> GetSnapshotResponse,
 }
 
-// An extended form of the request above, with more fields but the same encoding.
+// An extended form of the table's `MembersRequest`, with more fields but the same encoding.
 impl Request for crate::proto::stream::MembersRequest {
     type Response = MembersResponse;
     const METHOD: Method = Method::Members;

@@ -25,7 +25,8 @@ use crate::storage::history::HistoryOptions;
 use crate::util::sync::lock;
 
 impl StateMachine {
-    /// Replaces a halted state with the content of its files. Returns whether it did; the caller then [resumes](Self::resume).
+    /// Replaces a halted state with the content of its files. Returns true if the state was replaced; the caller then
+    /// [resumes](Self::resume). Does nothing if the state is not halted, or if its files were discarded.
     ///
     /// The background writer must have noticed the halt, so that it no longer writes. `read_log` returns the entries in a range of indexes,
     /// or a prefix of them.
@@ -51,7 +52,7 @@ impl StateMachine {
     fn load_again(&self, options: HistoryOptions, read_log: impl Fn(Range<u64>) -> Result<Vec<RaftEntry>>) -> Result<PreparedState> {
         let backend = self.store().history().backend().clone();
         backend.reopen()?;
-        // Verify the files on the disk itself, because loading reads through the page cache, and would miss damage below it.
+        // Verify the files on the disk itself, because loading reads through the page cache, and would miss damage on the disk.
         let mut cursor = ScrubCursor::default();
         while backend.scrub(&mut cursor)? {}
         // Sync first: opening a history assumes that everything it reads is durable.
@@ -91,6 +92,7 @@ impl StateMachine {
             if entries.first().is_none_or(|first| first.log_id.index != next) {
                 return Err(Error::Failed(format!("the stored state needs entry {next}, which is not in the log")));
             }
+            // `false`: no caller waits for the outcomes of these commands.
             entries.iter().try_for_each(|entry| self.apply_entry(entry, false).map(drop))?;
         }
     }

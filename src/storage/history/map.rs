@@ -32,7 +32,7 @@ const CACHED_OVERHEAD: usize = 128;
 pub(super) struct BlockMeta {
     /// An id that is unique within the process. It distinguishes a block from earlier blocks that started at the same revision.
     pub id: u64,
-    /// Size of the live records, plus [`RECORD_OVERHEAD`] per record. Unlike `live_cost`, this includes data outside the block: the
+    /// Size of the live records, plus [`RECORD_OVERHEAD`] per record. Unlike `live_cost` below, this includes data outside the block: the
     /// *chunks* into which a record is split if it is too large for a block.
     pub live_bytes: u64,
     /// A set bit for each dead record.
@@ -173,7 +173,8 @@ impl BlockMap {
         self.blocks.range(range).map(|(first, slot)| (*first, slot))
     }
 
-    /// Adds or replaces the block that starts at revision `first`, and caches it if `block` is given.
+    /// Adds or replaces the block that starts at revision `first`, and caches it if `block` is given. Unlike `cache`, this does not raise
+    /// the cache's limit.
     pub fn set(&mut self, first: Revision, meta: BlockMeta, block: Option<Block>) {
         match self.blocks.get_mut(&first) {
             // The same block with more dead records, so its cached bytes stay valid.
@@ -227,7 +228,7 @@ impl BlockMap {
             }
         }
 
-        // Drop the stale entries of removed blocks once they outnumber the others.
+        // Drop the stale entries of removed blocks once they outnumber the others by more than 64.
         if self.ring.len() > 2 * self.cached + 64 {
             let blocks = &self.blocks;
             self.ring.retain(|(first, id)| blocks.get(first).is_some_and(|slot| slot.meta.id == *id && slot.cached.is_some()));

@@ -1,4 +1,5 @@
-//! sled's summaries of its pages (`snap.POSITION`), which it writes when it opens a database, and reads at the next open.
+//! Checks sled's *summaries* of its pages (`snap.POSITION`). sled writes one when it opens a database, and reads it at the next open. The
+//! *log* here is sled's own, in the file `db`.
 //!
 //! sled trusts a summary blindly. If an operator copies an older backup over the directory, a newer summary stays behind and describes
 //! another log. sled then fails, or overwrites intact pages. Such a summary is removed before opening, and the history's checksums then
@@ -6,7 +7,7 @@
 //!
 //! # Invariants
 //! - An intact summary is removed only if the log contradicts it. The log alone may not suffice: sled clears unused segments once it has
-//!   written a summary. Without that summary, it may start at a cleared segment, take the whole log for empty, and erase it.
+//!   written a summary. Without that summary, sled may start at a cleared segment, take the whole log for empty, and erase it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,7 +57,7 @@ pub(super) fn unusable(path: &Path, log: &LogFindings, segment_bytes: usize) -> 
     Ok(unusable)
 }
 
-/// Whether the log needs a summary, and has none.
+/// Whether the log needs a summary, because a cleared segment precedes a used one, and has none.
 pub(super) fn is_missing(path: &Path, log: &LogFindings) -> bool {
     log.has_gap && small_files(path).all(|file| position_of(&file).is_none())
 }

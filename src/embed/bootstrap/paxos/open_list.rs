@@ -1,8 +1,8 @@
-//! Open lists: a `JOIN` whose entries are DNS records, and change over time.
+//! Open lists: the quorum rule for a `JOIN` list whose entries are DNS records, and so change over time.
 //!
 //! Nodes cannot agree on the size of such a list, so a majority of it means nothing. Instead a proposer needs *every* entry that it knows
-//! of, and at least as many nodes as there are to be servers. Two such quorums share an acceptor as soon as the two proposers see one
-//! record in common, and Paxos needs no more than that.
+//! of, and at least as many nodes as the new cluster will have servers. Two such quorums share an acceptor if the two proposers see at
+//! least one record in common, and Paxos needs no more than that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::runtime::environment::{Fault, has_planted_bug};
 pub(crate) struct OpenList {
     /// The entries that need not answer, because they are further addresses of a machine that answers at another entry.
     pub optional: BTreeSet<usize>,
-    /// Whether `KV_SERVERS` is `auto`: if three or more nodes are ready, the cluster gets three servers instead of the list's number.
+    /// Whether `KV_SERVERS` is `auto`: if three or more nodes are ready, the cluster gets three servers instead of `list.servers`.
     pub is_auto: bool,
 }
 
@@ -23,15 +23,16 @@ pub(super) fn reindex<T>(map: &mut BTreeMap<usize, T>, moved: &impl Fn(usize) ->
 }
 
 impl PaxosNode {
-    /// Replaces the entries of the list, but not its id. A proposal in flight is abandoned if they have changed.
+    /// Replaces the entries of the list, but not its id. `open` is `None` for a fixed list. If the entries have changed, a proposal in
+    /// flight is abandoned.
     pub(crate) fn set_entries(&mut self, entries: Vec<String>, open: Option<OpenList>) {
         self.open = open;
         if entries == self.list.entries {
             return;
         }
 
-        // State is kept by an entry's position in the list, so move it to the new positions. `own_again` has the further entries that lead
-        // to this node, and `self.entries` the status of each entry.
+        // State is kept by an entry's position in the list, so move it to the new positions. `own` is this node's entry, and `own_again`
+        // has any other entries that lead to this node. `self.entries` holds each entry's status, and `list.entries` its address.
         let before = std::mem::replace(&mut self.list.entries, entries.clone());
         let moved = |at: usize| entries.iter().position(|entry| Some(entry) == before.get(at));
         self.own = self.own.and_then(moved);
@@ -46,7 +47,7 @@ impl PaxosNode {
         self.open.is_some()
     }
 
-    /// Whether an entry takes no part in a quorum.
+    /// Whether a quorum can do without the entry at this index. Always false for a fixed list.
     pub(crate) fn is_optional(&self, at: usize) -> bool {
         let is_alias = |open: &OpenList| open.optional.contains(&at) || self.own_again.contains(&at);
         self.open.as_ref().is_some_and(|open| is_alias(open) || has_planted_bug(Fault::SilentRecordsIgnored))

@@ -1,8 +1,9 @@
 //! The proposer: proposes a cluster once enough listed nodes are ready, and drives the proposal to its decision.
 //!
 //! *The list* is the JOIN list, and an *entry* is one of its addresses, identified by its index `at`. A node is *ready* if it has answered
-//! that it has no cluster and the same list. It is *eligible* if it may become a server. A *decision* is the value that Paxos agrees on:
-//! the id of a new cluster, and its first servers.
+//! that it has no cluster, and has the same list as this node. It is *eligible* if it may become a server. A *decision* is the value that
+//! Paxos agrees on: the id of a new cluster, and its first servers. The list is either *fixed*, or *open*: made of DNS records, which
+//! change over time.
 //!
 //! 1. `tick_proposer` waits until enough nodes are ready, and until it is this node's turn.
 //! 2. `propose` saves a new ballot, and sends `Prepare`.
@@ -58,7 +59,7 @@ impl PaxosNode {
         };
         let since = *self.ready_since.get_or_insert(self.now);
         let turn = since + rank * RANK_TICKS * self.stretch();
-        // `quiet_until` is the end of the pause after a failed proposal, or after a request for another node's proposal.
+        // `quiet_until` is the end of the pause after a failed proposal, or after a request from another proposer.
         if self.now >= turn && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
     }
 
@@ -69,7 +70,7 @@ impl PaxosNode {
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
     fn rank(&self) -> Option<u64> {
-        // Two entries of a fixed list point to this node. It must not propose with such a list.
+        // A node must not propose if two entries of a fixed list point to it.
         if self.is_twice() {
             return None;
         }
@@ -80,9 +81,9 @@ impl PaxosNode {
         let status = |at: &usize| self.entries.get(at).filter(|entry| self.is_fresh(entry)).map(|entry| &entry.status);
         let ready: Vec<usize> = self.others().filter(|at| matches!(status(at), Some(EntryStatus::Ready(_)))).collect();
         let eligible = ready.iter().chain([&own]).filter(|at| self.is_eligible(**at)).count();
-        // A fixed list needs a quorum, which includes this node. An *open* list, whose entries are DNS records, needs an answer from every
-        // entry that is not optional. An entry is *optional* if it is a further address of a machine that answers at another entry. The
-        // status `Twice` is an answer from a node that is already counted as ready at another entry.
+        // A fixed list needs a quorum, which includes this node. An open list needs a ready node at every entry, except at *optional* ones:
+        // further addresses of a machine that answers at another entry. `Twice` means that the entry's node is ready, but is already
+        // counted at another entry.
         let is_complete = match self.open {
             None => ready.len() + 1 >= self.list.quorum,
             Some(_) => {
