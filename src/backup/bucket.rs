@@ -17,8 +17,8 @@
 //! # Invariants
 //! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.
 //! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary by
-//!   store, are sometimes absent, and do not cover what was sent.
-//! - The memory of an upload is bounded by one part plus one write.
+//!   store, are sometimes absent, and do not cover the bytes that were sent.
+//! - An upload buffers at most one part, plus the bytes of one `write` call.
 //! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries, plus the time for its bytes at
 //!   [`BYTES_PER_SECOND_MIN`]. The calling thread blocks until the request completes or shutdown begins.
 //! - Only the code and message of an error response are logged, because the rest of the response may echo the request and its tokens. A
@@ -83,8 +83,8 @@ const OBJECTS_MAX: usize = 100_000;
 /// reading the 4096 log segments that may follow a backup then takes 3 s.
 const REQUESTS_MAX: usize = 128;
 
-/// Maximum requests in flight when a listing reads the *head* of each backup: the first bytes, which name its cluster and
-/// [timeline](crate::raft::timeline). The limit is lower, because a running node reads heads too, and shares its process with the host.
+/// Maximum requests in flight when a listing reads the *head* of each backup: its header and the metadata after it, which name its cluster
+/// and [timeline](crate::raft::timeline). The limit is lower, because a running node reads heads too, and shares its process with the host.
 /// Reading 2000 heads takes 3 s.
 const HEAD_REQUESTS_MAX: usize = 64;
 
@@ -108,7 +108,7 @@ const ABORT_TIMEOUT_STOPPING: Duration = Duration::from_secs(1);
 /// Extra time that shutdown waits for an abort, to allow for a busy machine.
 const ABORT_GRACE: Duration = Duration::from_millis(500);
 
-/// Whether the caller blocks until a failed upload is cleaned up.
+/// Whether the caller blocks until a failed upload is cleaned up. Only `Wait` logs a failure of the cleanup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AbortMode {
     Wait,
@@ -328,7 +328,7 @@ impl BucketClient {
         }
     }
 
-    /// Reads a range of an object; returns its bytes and the size of the object.
+    /// Reads up to `bytes` bytes of an object, from the offset `from`. Returns them, and the size of the whole object.
     fn get(&self, name: &str, from: u64, bytes: u64) -> Result<(Bytes, u64)> {
         let key = self.key(name);
         self.transfer("read", name, bytes, move |store| async move {

@@ -58,7 +58,8 @@ pub struct Salvage {
     pub possibly_stale_keys: Vec<Bytes>,
     /// Whether a lost record may have created a key that was not saved.
     pub may_lack_keys: bool,
-    /// Whether writes after the saved revision may be lost, because the log is damaged or its entries depend on lost records.
+    /// Whether writes after the saved revision may be lost, because the log is damaged, its entries depend on the lost items, or only the
+    /// entries that are known to be committed were replayed.
     pub may_lack_later_writes: bool,
 }
 
@@ -76,8 +77,8 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     let store = state.machine.store();
     let stored_revision = store.revision();
 
-    // Replay stops at the first entry whose effect may depend on the loss. Any entry may depend on a lost lease or user. If only keys are
-    // in doubt, a *blind* entry, which does not depend on the existing keys, is still safe.
+    // Replay stops at the first entry whose effect may depend on the loss. Any entry may depend on a lost lease or user. `may_lack_keys`
+    // means that keys may be missing or stale. Then only a *blind* entry, which does not depend on the existing keys, is safe.
     let is_safe = |entry: &RaftEntry| report.lost_metadata == 0 && (!report.may_lack_keys || is_blind(entry));
     // `replay_while` returns the index at which it has stopped early, or `None` if it has reached the end of the log.
     let is_replayed = match state.replay_while(log, log_dir, extent, is_safe) {
@@ -86,7 +87,7 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     };
     report.may_lack_later_writes = !is_replayed || extent != Replay::All;
 
-    // A key that the replayed log has overwritten or deleted is no longer stale.
+    // A key that the replay has overwritten or deleted is no longer stale. `stored_revision` is the revision before the replay.
     let is_stored = |key: &Bytes| store.begin().current(key).is_some_and(|found| found.revision.main <= stored_revision);
     report.possibly_stale_keys.retain(is_stored);
     // Compact past the holes in the history, so that no read or watch misses a record. Skip that if the compacted revision
@@ -130,8 +131,8 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     // damage could not be located, because the number of lost records is then only an estimate.
     let are_keys_current = !losses.is_unlocated && versions.missing_after(compacted) == losses.records;
     // The store takes its revision from its last record, or from the compaction mark. The last record may be among the lost ones, so set
-    // the mark, or the revision would go back. If all keys are current, each lost record has an intact successor, so the last record is
-    // intact.
+    // the mark, or the revision would go back. If all keys are current, each lost record was overwritten by an intact one, so the last
+    // record is intact.
     if !are_keys_current {
         metas.insert(META_COMPACTED.to_vec(), Bytes::copy_from_slice(&newest.to_be_bytes()));
     }

@@ -1,9 +1,9 @@
-//! Per-key locks among the tasks that share a session.
+//! In-process locks that let only one task of a session use a key at a time.
 //!
-//! Each lock or election is a queue of keys in the store. A session's key consists of the queue's name and the session's lease, so the
-//! store cannot distinguish two tasks of one session. The task that holds the [`KeyGuard`] may put the key, wait in the queue, hold the
-//! lock or leadership, and delete the key. The guard is kept until the deletion of the key is confirmed. Otherwise the session could find
-//! the old key, mistake it for a new one, and lose it to the deletion that is still in progress.
+//! Each distributed lock or election is a queue of keys in the store. A session's key consists of the queue's name and the session's lease,
+//! so the store cannot distinguish two tasks of one session. The task that holds the [`KeyGuard`] may put the key, wait in the queue, hold
+//! the distributed lock or the leadership, and delete the key. The guard is kept until the deletion is confirmed. If it were released
+//! earlier, the next task could find the old key, mistake it for a new one, and lose it to the deletion that is still in progress.
 //!
 //! # Invariants
 //! - There is at most one guard per key, and the map contains exactly the keys that have a guard.
@@ -56,7 +56,7 @@ impl KeyLocks {
         self.lock_if(key, |lock| lock.is_releasing && lock.waiting.is_empty()).await
     }
 
-    /// Locks a key in order to delete it, or returns `None` if the key is in use. See [`KeyGuard::releasing`].
+    /// Locks a key in order to delete it, or returns `None` if the key is already locked. See [`KeyGuard::releasing`].
     pub fn lock_for_release(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         let mut locks = lock(&self.0);
         let Entry::Vacant(free) = locks.entry(key.clone()) else { return None };
@@ -64,6 +64,7 @@ impl KeyLocks {
         Some(self.guard(key))
     }
 
+    /// Locks a key. If it is already locked, waits for it if `may_wait` allows that, and otherwise returns `None`.
     async fn lock_if(self: &Arc<Self>, key: &Bytes, may_wait: impl Fn(&KeyLock) -> bool) -> Option<KeyGuard> {
         let receiver = {
             let (sender, receiver) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! Builders for etcd's request messages. They copy keys and values, so the arguments may be borrowed.
+//! Builders for etcd's request messages. Keys and values of type `impl AsRef<[u8]>` are copied, so they may be borrowed.
 
 use bytes::Bytes;
 
@@ -166,7 +166,7 @@ impl Compare {
         Compare::equal(copied(key), CompareTarget::Value, TargetUnion::Value(copied(value)))
     }
 
-    /// A condition that the key was written this many times since its creation.
+    /// A condition that the key has this version: the number of its puts, including the one that created it.
     pub fn version_is(key: impl AsRef<[u8]>, version: i64) -> Compare {
         Compare::equal(copied(key), CompareTarget::Version, TargetUnion::Version(version))
     }

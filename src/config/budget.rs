@@ -6,9 +6,9 @@
 //! | use | share | of 256 MiB | without a limit |
 //! |---|---|---|---|
 //! | sled (the database), threads, and buffers for peers and for background work | fixed | 32 | |
-//! | the cache of values, and as much for fragmentation | an eighth | 32 | [`Config::value_cache`] |
+//! | the cache of values: by default up to half of this share, and the rest for fragmentation | an eighth | 32 | [`Config::value_cache`] |
 //! | the cache of the log | a 64th | 4 | 16 |
-//! | applied changes that are not on disk yet; a follower may hold twice the limit | twice a 32nd | 16 | 64 |
+//! | applied changes that are not on disk yet; a follower may hold twice as much as a leader | twice a 32nd | 16 | 64 |
 //! | proposals that wait for the log | a 32nd | 8 | 32 |
 //! | the state and the clients | the rest | 164 | |
 
@@ -75,12 +75,13 @@ impl PartialEq for Budget {
 impl Config {
     /// The most connections on all ports together: [`max_connections`](Config::max_connections), or else as many as the process's limit of
     /// open files allows, up to 60,000. That default reserves descriptors for the member's own files, and leaves a quarter of the limit (at
-    /// most 4096) to the host program. With [`memory_limit`](Config::memory_limit), the default is at most one connection for each 64 KiB.
+    /// most 4096) to the host program. With [`memory_limit`](Config::memory_limit), the default is at most one connection for each 64 KiB
+    /// of that memory.
     pub fn max_connections(&self) -> usize {
         self.max_connections.unwrap_or_else(|| {
             let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
             let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
-            // A connection takes an estimated `CONNECTION_BYTES`, so this keeps all connections within half of the limit.
+            // A connection takes an estimated `CONNECTION_BYTES`, so this keeps all connections within half of `memory_limit`.
             let by_memory = self.memory_limit.map_or(usize::MAX, |limit| limit / (2 * CONNECTION_BYTES));
             default_connections(files, self.threads()).min(by_memory)
         })

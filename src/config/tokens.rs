@@ -20,7 +20,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(300);
 /// The kind of tokens.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TokenSetting<'a> {
-    /// No tokens: users authenticate by certificate only.
+    /// The setting is empty. No tokens are issued, so users authenticate by certificate only.
     Nothing,
     Simple,
     Jwt(JwtOptions<'a>),
@@ -78,7 +78,7 @@ impl<'a> JwtOptions<'a> {
         if private_key.is_none() && (public_key.is_none() || sign_method.starts_with("HS")) {
             return Err("auth: missing key data: set priv-key, or pub-key to verify tokens only".into());
         }
-        // A negative duration counts as zero.
+        // A negative duration is accepted. Like any duration below a second, it is raised to one second.
         let ttl = match ttl
             .map(|ttl| ttl.strip_prefix('-').map_or_else(|| parse_duration(ttl), |rest| parse_duration(rest).map(|_| Duration::ZERO)))
         {

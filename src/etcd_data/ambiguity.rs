@@ -9,7 +9,7 @@
 //! | a Txn whose only puts are nested, under a NOSPACE alarm | 3.5.33, 3.6.14, 3.7.1 |
 //! | a Txn without permission for its nested operations, or for the lease or the previous value of a put | 3.5.30, 3.6.11 |
 //! | a grant of permission on an empty key range | 3.5.8 |
-//! | a password in plain text | 3.5; each member hashed the password with its own salt, so no replay gives the same hash |
+//! | a password in plain text (each member hashed it with its own salt, so no replay gives the same hash) | 3.5 |
 //!
 //! Any entry from this table makes the conversion refuse the directory, with one exception. A nested put under a NOSPACE alarm is applied
 //! if the cluster has a single member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been
@@ -42,7 +42,7 @@ pub(super) const STOP_CLEANLY: &str = "start etcd, and stop it with SIGTERM once
 /// The first minor version in which all patch releases check permissions alike.
 const STRICT_PERMISSIONS: (u32, u32) = (3, 7);
 
-/// The first minor version in which all but the first release reject a nested put under a NOSPACE alarm.
+/// The first minor version in which all patch releases except x.y.0 reject a nested put under a NOSPACE alarm.
 const STRICT_QUOTA: (u32, u32) = (3, 7);
 
 /// The result of [`find`]. Both fields are `None` if no entry is ambiguous.
@@ -113,9 +113,9 @@ struct Permissions {
     auth: AuthStore,
     /// Whether the version is at least [`STRICT_PERMISSIONS`].
     is_strict: bool,
-    /// The keys that were ever attached to each lease. Only the leases that occur in a put of an authenticated user's Txn are tracked:
-    /// later releases allow such a put only if the user may write all keys of its lease. Keys are never removed, because an extra key can
-    /// only cause a needless refusal.
+    /// The keys that were ever attached to each lease. Only the leases that occur in a put of an authenticated user's Txn are tracked: the
+    /// releases with the full permission check allow such a put only if the user may write all keys of its lease. Keys are never removed,
+    /// because an extra key can only cause a needless refusal.
     attached: BTreeMap<i64, BTreeSet<Bytes>>,
 }
 
@@ -190,7 +190,7 @@ impl Permissions {
         }
     }
 
-    /// Whether earlier releases permit a Txn that later ones may deny.
+    /// Whether earlier releases, whose permission check was incomplete, permit a Txn that later ones may deny.
     fn is_ambiguous(&self, caller: &Caller, txn: &TxnRequest) -> bool {
         if self.is_strict || !self.auth.is_enabled() {
             return false;

@@ -1,6 +1,7 @@
 //! Runs the [scans](crate::state::mvcc::usage) of `quorate usage` and the [samples](crate::telemetry::sampler) of `quorate top`.
 //!
-//! Both use only this member's own state, so they need no quorum and no space. Both end when their future is dropped.
+//! Both use only this member's own state, and write nothing, so they work without a quorum and under a NOSPACE alarm. Both end when their
+//! future is dropped.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ impl Member {
     /// Measures the space that keys take. Scans run one at a time, and yield to clients that write.
     ///
     /// # Errors
-    /// `Corrupt` at a quarantined member; `Stopped`; the errors of [`UsageScan::step`].
+    /// `Corrupt` at a quarantined member; `Compacted` if the scan delays a compaction under a NOSPACE alarm; `Stopped`; the errors of
+    /// [`UsageScan::step`].
     pub async fn usage(&self, request: UsageRequest) -> Result<UsageResponse> {
         let _turn = self.usage_turn.lock().await;
         self.ctx.check_not_quarantined()?;
@@ -47,7 +49,7 @@ impl Member {
         }
     }
 
-    /// Counts this member's requests for the requested duration. At the end, also counts its open watches.
+    /// Counts this member's requests for the requested duration, at most `DURATION_MAX`. At the end, also counts its open watches.
     ///
     /// # Errors
     /// `TooManyRequests` if too many samples are running; `Stopped`.

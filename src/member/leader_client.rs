@@ -29,7 +29,7 @@ pub(super) enum Sent<T> {
 /// The calls of one kind since the previous poll.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CallActivity {
-    /// Whether this member still needs an answer: a call is in flight, or the call that ended last has failed.
+    /// Whether this member still needs an answer: a call is in flight, or the last call to end since the previous poll has failed.
     pub is_waiting: bool,
     /// Whether any call was answered.
     pub has_answer: bool,
@@ -88,6 +88,7 @@ impl LeaderClient {
         }
     }
 
+    /// Counts a call as in flight until the result is dropped. `None` if calls of this method are not recorded.
     fn record(&self, method: Method) -> Option<RecordedCall<'_>> {
         let calls = match method {
             Method::Propose => &self.calls[0],
@@ -106,7 +107,7 @@ impl LeaderClient {
         if self.ctx.leadership.is_leader() { None } else { self.ctx.network.transport.get(self.ctx.leadership.leader()) }
     }
 
-    /// Sends a request that must not be executed twice.
+    /// Sends a request that must not be executed twice. `limit` applies separately to connecting and to the call.
     pub async fn send<R: Request>(&self, request: R, limit: Duration) -> Sent<R::Response> {
         let Some(link) = self.link() else { return Sent::Refused };
         let sending = async {

@@ -1,13 +1,15 @@
 //! The [`Port`] answers calls from the other members and from `quorate cluster`, with or without a running server. A request asks for this
 //! process's state, and may carry an *order*, such as to admit a new member. The [lifecycle](super::lifecycle) keeps the reported state up
-//! to date. The *listed* members are those in `initial-cluster`.
+//! to date. The *listed* members are those in `initial-cluster`. A *shrink* (`quorate cluster shrink`) carries its own list, and removes
+//! the members that are not in it.
 //!
-//! A request may also describe the caller's cluster. [`Port::serve`] then lets the [`Arbiter`] compare that cluster with this member's, if
-//! both belong to one deployment. The arbiter decides whether this member must join the other cluster, or whether the two have diverged.
+//! A request may also carry the caller's *profile*, which describes the caller and its cluster. [`Port::serve`] then lets the [`Arbiter`]
+//! compare that cluster with this member's, if both belong to one deployment. The arbiter decides whether this member must join the other
+//! cluster, or whether the two have diverged.
 //!
-//! An order that changes the cluster needs its `initial-cluster-token`. The token keeps out commands meant for another deployment. It does
-//! not stop an attacker, who could send Raft messages too; only peer certificates do. The commands of 0.1.4 send no token, and are not
-//! checked.
+//! An order that changes the cluster carries the `initial-cluster-token`, and a request with another token is refused. The token keeps out
+//! commands meant for another deployment. It does not stop an attacker, who could send Raft messages too; only peer certificates do. The
+//! commands of 0.1.4 send no token, and are not checked.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -91,7 +93,6 @@ struct Shared {
     /// The members that the last shrink listed, and the time at which its [`BAR`] expires.
     allowed_joiners: Option<(Vec<Peer>, Instant)>,
     /// The member in the data directory, and its *arbiter*, which compares the member's cluster with other clusters and keeps the verdicts.
-    /// A *profile* is the description of a server and its cluster that arbiters exchange for that.
     arbiter: Option<(Identity, Arc<Arbiter>)>,
     /// The profile of a removed member: only its cluster, and that cluster's predecessors.
     former: Option<ServerProfile>,
@@ -392,7 +393,8 @@ impl Port {
     }
 }
 
-/// As the leader, removes one member that is not listed. A leader that is not listed itself transfers its leadership instead.
+/// As the leader, removes one member that is not in the shrink's list, `listed`. A leader that is not in that list itself transfers its
+/// leadership instead.
 async fn remove_one_unlisted(member: &Member, listed: &[Peer]) -> Result<(), String> {
     let contact = member.membership.voter_contact().ok_or("the leader has changed")?;
     // `recent` means that the leader has had contact with the voter within an election timeout. A learner never counts as up.

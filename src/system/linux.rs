@@ -34,8 +34,8 @@ pub(crate) fn allocate_past_end(file: &File, offset: u64, len: u64) -> rustix::i
     retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, len))
 }
 
-/// Turns off copy-on-write for a file on btrfs, so that allocated space is really reserved. This works only while the file is empty. This
-/// also turns off btrfs' checksums, so the file needs its own. Does nothing on other file systems.
+/// Turns off copy-on-write for a file on btrfs, so that allocated space is really reserved. The file loses btrfs' checksums too, so it
+/// needs its own. Does nothing if the file is not empty, or is on another file system.
 pub(crate) fn disable_copy_on_write(file: &File) {
     use rustix::fs::{fstatfs, ioctl_getflags, ioctl_setflags};
     const BTRFS_MAGIC: u32 = 0x9123_683e;
@@ -63,7 +63,7 @@ pub(crate) fn open_for_direct_reads(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path)
 }
 
-/// Opens a file for aligned writes that bypass the page cache, and return when the data is durable.
+/// Opens a file for aligned writes that bypass the page cache. Each write returns only when its data is durable.
 pub(crate) fn open_for_direct_writes(path: &Path) -> io::Result<File> {
     File::options().write(true).custom_flags((OFlags::DIRECT | OFlags::DSYNC).bits() as i32).open(path)
 }

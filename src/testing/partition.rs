@@ -1,6 +1,6 @@
 //! Partitions between members. Every connection between members passes through the filter of the member that dialed it.
 //!
-//! A cut connection is silent in both directions, as in a real partition. It has lost data, so it fails once the partition heals.
+//! A cut connection is silent in both directions, as in a real partition. It has lost data, so its reads fail once the partition heals.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -48,13 +48,14 @@ impl Partition {
 struct Filtered {
     socket: Box<dyn ByteStream>,
     partition: Arc<Partition>,
+    /// The peer ports of the dialing and the dialed member.
     ends: [u16; 2],
     /// `None` until the connection is cut; then a future that completes when that partition ends.
     healed: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl Filtered {
-    /// Whether a partition has ever separated the two ends. The first call during a partition cuts the connection for good.
+    /// Cuts the connection for good if a partition separates its ends now. Returns whether it is cut, by this call or an earlier one.
     fn is_cut(&mut self) -> bool {
         let state = lock(&self.partition.0);
         if self.healed.is_none() && state.side.contains(&self.ends[0]) != state.side.contains(&self.ends[1]) {

@@ -2,10 +2,11 @@
 //!
 //! The server must be able to buffer all that a window lets the client send, so with a small memory pool the windows are narrow. That would
 //! slow the large requests, or *uploads*, of a distant client. A connection that uploads therefore gets wide windows, which are charged to
-//! the pool. They narrow again when it has stopped uploading, or when any connection's upload has to wait for memory.
+//! the pool. They narrow again when the connection has stopped uploading, or when an upload on any connection is *parked*: it has to wait
+//! for memory before it is *admitted*.
 //!
 //! # Invariants
-//! - The connection's window grows by the bytes that its waiting uploads may fill, so they block neither admitted uploads nor small calls.
+//! - The connection's window grows by the bytes that its parked uploads may fill, so they block neither admitted uploads nor small calls.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,17 +26,17 @@ pub(super) const STREAMS_PER_WINDOW: usize = 4;
 const WIDE_STREAM_WINDOW: usize = 1 << 20;
 pub(super) const WIDE_CONNECTION_WINDOW: usize = 2 << 20;
 
-/// How long the windows stay wide after an upload has begun.
+/// How long the windows stay wide after the last upload was admitted.
 const WIDE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Windows {
     /// Runs while the windows are wide.
     wide: Option<Pin<Box<Sleep>>>,
-    /// Charges the wide windows to the pool. If they narrow while this connection's uploads wait for memory, the charge is kept, because
-    /// those uploads may already have filled the wide windows.
+    /// Charges the wide windows to the pool. If they narrow while this connection has parked uploads, the charge is kept, because those
+    /// uploads may already have filled the wide windows.
     charge: Option<Charge>,
-    /// The bytes by which the connection's window has been enlarged for *parked* uploads, which are those that wait for memory.
+    /// The bytes by which the connection's window has been enlarged for parked uploads.
     parked: usize,
 }
 
@@ -44,14 +45,15 @@ impl Windows {
     pub fn adapt(&mut self, conn: &mut h2::server::Connection<ConnectionIo, Bytes>, usage: &ConnectionUsage, cx: &mut Context<'_>) {
         let parked = usage.parked_bytes.load(Relaxed);
         let has_uploaded = usage.has_uploaded.load(Relaxed);
-        // Fast path: no upload has been admitted since the last call, and nothing else has changed.
+        // Fast path: the windows are narrow, and since the last call no upload was admitted (`has_uploaded`) and the parked bytes are
+        // unchanged.
         if !has_uploaded && self.wide.is_none() && parked == self.parked {
             return;
         }
 
         let memory = &usage.limits.memory;
         let narrow = usage.limits.stream_window();
-        // Wide windows are wanted until `WIDE_PERIOD` after the last upload, and are granted only while no upload waits for memory.
+        // Wide windows are wanted until `WIDE_PERIOD` after the last upload, and are granted only while no upload is parked.
         let is_wanted = match &mut self.wide {
             Some(timer) => {
                 if has_uploaded {
@@ -80,7 +82,7 @@ impl Windows {
         usage.has_uploaded.store(false, Relaxed);
 
         if changes_width || parked != self.parked {
-            // Waiting uploads may also have filled a wide window, before it was narrowed.
+            // Parked uploads may also have filled a wide window, before it was narrowed.
             let for_parked = if parked > 0 { parked + WIDE_CONNECTION_WINDOW } else { 0 };
             conn.set_target_window_size(if is_wide { WIDE_CONNECTION_WINDOW } else { STREAMS_PER_WINDOW * narrow + for_parked } as u32);
             self.parked = parked;

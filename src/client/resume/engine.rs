@@ -26,7 +26,7 @@
 //! - The stream is always read. A watch whose caller does not read is cancelled at the server, and later created again at its position, so
 //!   it delays no other watch. A proxy's watch is paused in the same way when there is no [memory] for its events.
 //! - No watch prevents progress responses for long. Servers send none while a watch of the stream starts in the future, or has been
-//!   compacted and not cancelled. So the engine replaces the first kind by a watch of current changes, and cancels the second.
+//!   compacted and not cancelled. So the engine replaces a future watch by a watch of current changes, and cancels a compacted one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -129,8 +129,8 @@ struct OpenWatch {
     first_sent: i64,
     /// The watch's position at the creation. Earlier events are only replayed for the detection of a restore, and are not delivered.
     first_delivered: i64,
-    /// The number of the stream's progress responses that may predate this watch. Any later response answers a request that was sent after
-    /// the watch's create request, and so covers the watch.
+    /// How many of the stream's progress responses may answer requests that were sent before this watch's create request. Only the
+    /// responses after those are known to cover the watch.
     progress_horizon: u64,
     /// The events of a revision that continues in the next response.
     fragments: Fragments,
@@ -180,8 +180,9 @@ struct StreamState {
     /// The client's epoch, cluster ID and highest revision from before the stream was opened. They tell which epoch a response belongs to.
     /// An *epoch* ends when the client notices that the store was restored or replaced.
     baseline: Baseline,
-    /// The watches that wait for a history check, grouped by the history that they have seen: their last source (`Origin`), their epoch and
-    /// their cluster ID. Each group shares one check. The last part of the key is 0, or the ID of a watch that needs a check of its own.
+    /// The watches that wait for a history check, grouped by the history that they have seen: the stream or local store that they last
+    /// followed (`Origin`), their epoch and their cluster ID. Each group shares one check. The last part of the key is 0, or the ID of a
+    /// watch that needs a check of its own.
     unchecked: BTreeMap<(Origin, Option<Epoch>, u64, WatchId), Vec<WatchId>>,
     /// The watches whose create requests are yet to be sent.
     unsent: VecDeque<(WatchId, StartAt)>,
@@ -277,8 +278,8 @@ impl Engine {
             return Poll::Ready(Err(err));
         }
 
-        // A paused watch resumes once its caller has read all events, and it no longer waits for a turn. `origin` is the source that the
-        // watch has last followed. Its history needs another check only if that is not the current stream.
+        // A paused watch resumes once its caller has read all events, and it no longer waits for a turn. Its history needs another check,
+        // unless the watch has last followed the current stream (`origin`).
         if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 && !watch.memory.is_short() {
             watch.state = State::Waiting;
             if watch.cursor.seen.origin == Origin::Stream(self.stream.number) {
@@ -471,7 +472,8 @@ impl Engine {
 }
 
 impl Engine {
-    /// Changes a watch's state, and cancels it at the server if it is open. Returns false if it had already ended.
+    /// Moves a watch to the state `next`, and queues its cancellation at the server if it was open. Returns false, and does nothing, if the
+    /// watch has ended or was removed.
     fn close(&mut self, id: WatchId, next: State) -> bool {
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| !matches!(watch.state, State::Ended)) else { return false };
         self.active -= usize::from(matches!(next, State::Ended));

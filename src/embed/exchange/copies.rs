@@ -7,7 +7,8 @@
 //! - A response that names the holder *accuses* the requester of being a copy.
 //!
 //! A node can learn of twins in three ways:
-//! - A message comes from a new run of another node. `other_process_of` checks whether a twin still answers at that node's last known URL.
+//! - Another node's message comes from a new address or a new run. `other_process_of` checks whether a twin still answers at that node's
+//!   last known URL.
 //! - A response accuses this node. `consider_accusation` decides whether to believe it.
 //! - A response carries this node's own id. `meet_twin` decides whether this node gives up the id.
 //!
@@ -24,8 +25,8 @@ use crate::embed::cluster::identity::{self, Accused, Run};
 use crate::proto::node::{Extension, Report};
 use crate::proto::recovery::ServerProfile;
 
-/// How long a node's previous address has to answer. It must be shorter than the timeout of a poll, because the poll's sender waits for
-/// this check.
+/// How long a node's previous address has to answer. It must be shorter than the timeout with which nodes poll each other, because this
+/// check runs while the polling node waits for its response.
 pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Handles a response which says that another process has this node's id.
@@ -75,6 +76,7 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
         None => node.role() == Role::Server && node.is_server(sender.who.node),
     };
 
+    // `previous` is `Some` only if the sender was last known at another address.
     let previous = identity::previous_url(contact.as_ref().map(|contact| &contact.who), view, sender.who);
     let url = match previous {
         Some(previous) => previous,

@@ -1,5 +1,5 @@
-//! Executes operators' commands other than changes of the servers: status, list, drain, credentials, CA rotation, resume, and the steps
-//! of a recovery.
+//! Executes these commands of operators: status, list, drain, credentials, CA rotation, resume, and the steps of a recovery. Direct changes
+//! of the servers are a `MembershipChange` instead.
 //!
 //! To *drain* a node is to move its vote to a client, and to keep it from being promoted again. The *record* holds the facts about the
 //! cluster that each node stores outside the Raft log, such as the CA.
@@ -102,8 +102,8 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         let node_id = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
         let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
         // A report names the member that its node runs. If a voter's node reports another member, or none, the node was rolled back and
-        // this voter does not run, so ignore the report. Keep it in two cases: for a learner, whose node may still be a client, and for
-        // early releases, which report neither a `version` nor a member id.
+        // this voter does not run, so ignore the report. A mismatch is normal for a learner, whose node may still be a client. It is also
+        // normal for early releases, which report neither a `version` nor a member id.
         let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
 
         // The entry for a member without a usable contact.
@@ -188,8 +188,8 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     Err(failure)
 }
 
-/// Re-enables the writes, which a cluster stops when it finds an older cluster with the same `JOIN`. Dismisses both kinds of older
-/// clusters: those with a quorum, which the record lists, and the *claimants*, which have none and are stored separately.
+/// Re-enables writes. A cluster refuses them once it finds an older cluster with the same `JOIN`. This function dismisses both kinds of
+/// older clusters: those with a quorum, which the record lists, and the *claimants*, which have none and are stored separately.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
     let claimants = node.record.claimants();
     let dismiss = |record: &mut Record| {

@@ -53,6 +53,7 @@ pub(super) async fn issue_to_sender(node: &NodeContext, identity: Option<&NodeId
     issue(node, &CredentialsRequest { key, lifetime_ms: LIFETIME.as_millis() as u64, ..CredentialsRequest::default() }).await
 }
 
+/// Issues credentials for the key in the request, and adds them to the ledger.
 pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> Result<Outcome> {
     let CredentialsRequest { key, name, lifetime_ms, is_read_only } = request.clone();
     node.certificates.as_ref().ok_or_else(no_own_ca)?;
@@ -69,8 +70,8 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
     check_room(node, ISSUED_MAX)?;
 
     let id = NodeId(tls::derived_id(&key));
-    // Each rotation of the CA begins a new generation. Read the generation before the certificate is issued. In the other order, a rotation
-    // in between would make the entry name a newer CA than the certificate, and stay listed when the certificate is no longer trusted.
+    // Each rotation of the CA begins a new generation. Read the generation before issuing the certificate. Otherwise, after a rotation in
+    // between, the entry would name a newer CA than the certificate does. It would then stay listed after the certificate's CA is retired.
     // `authority_time` is the clock by which the cluster activates and retires CAs.
     let authority_time = node.record.authority_time();
     let generation = node.record.get(|record| record.signing_authority(authority_time).map_or(0, |authority| authority.generation));
@@ -111,8 +112,8 @@ pub(super) fn list(node: &NodeContext) -> Outcome {
 
 /// Revokes the credentials whose id is `name`, and all unexpired credentials that are called `name`. Returns the revoked credentials.
 pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revocation) -> Result<Outcome> {
-    // Credentials that expired before `expired_ms` need no revocation. The margin is for servers whose clocks are behind, and still accept
-    // them. If this server's own clock is wrong, none count as expired.
+    // Credentials that expired before `expired_ms` need no revocation. That time is `CLOCK_OFFSET_MAX` ago, because a server whose clock is
+    // behind accepts them for longer. If this server's own clock is wrong, none count as expired.
     let expired_ms = if has_wrong_clock(node) { 0 } else { unix_ms(SystemTime::now()).saturating_sub(CLOCK_OFFSET_MAX.as_millis() as u64) };
     let issued = node.record.get(|record| {
         let issued = record.ledger.iter().flat_map(|ledger| ledger.issued());
@@ -141,8 +142,8 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
     u128::from_str_radix(text, 16).ok().map(NodeId).filter(|id| id.to_string() == text)
 }
 
-/// Whether this server's clock differs from those of all other servers. Always false with only one other server, because either clock may
-/// be the wrong one.
+/// Whether this server's clock differs by more than [`CLOCK_OFFSET_MAX`] from those of all other servers. Always false with only one other
+/// server, because either clock may be the wrong one.
 fn has_wrong_clock(node: &NodeContext) -> bool {
     let others = node.member_nodes().len().saturating_sub(1);
     others > 1 && warnings::clock_offsets(node, CLOCK_OFFSET_MAX).len() >= others

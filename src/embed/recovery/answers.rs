@@ -1,8 +1,8 @@
 //! Turns the nodes' answers into a [plan](crate::recovery::plan), and tells when a recovery is complete. All of it is pure.
 //!
-//! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data. Each answer has the node's
-//! *report* (its description of itself), its *view* (the servers that it knows), and its *survey* (its sources, and the state of its
-//! server).
+//! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data. A side's *head* is the source
+//! that has all of its writes. Each answer has the node's *report* (its description of itself), its *view* (the servers that it knows), and
+//! its *survey* (its sources, and the state of its server).
 
 use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
 use crate::embed::cluster::member::raft_cluster_id;
@@ -89,6 +89,7 @@ impl Answer {
 
 #[derive(Debug)]
 pub(in crate::embed) enum Decision {
+    /// A recovery is needed. The plan has no choice if the operator has yet to name a side.
     Planned(Box<NodePlan>),
     /// The node with this id is already building a new cluster.
     Building(NodeId),
@@ -155,10 +156,10 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         )
     };
 
-    // A server of an early release cannot be surveyed, yet may have the newest data. So no plan is made if such a server's data could be
-    // overlooked. That is possible in two cases:
-    // - A cluster has a majority, but none of its running servers has reported its data. With a majority, it needs no recovery.
-    // - A cluster has no majority, and one of its servers has sent no survey.
+    // A server of an early release cannot be surveyed, yet may have the newest data. So make no plan in the two cases in which its data
+    // could be overlooked:
+    // - A cluster has a majority, but none of its running servers has reported its data. Report that there is nothing to recover.
+    // - A cluster has no majority, and one of its servers has sent no survey. Ask for an upgrade.
     // Neither case applies to a cluster that was replaced, because its servers leave by themselves.
     let is_replaced = |group: &Group<'_>| answers.iter().any(|node| node.replaced_clusters().contains(&group.newest.cluster()));
     let mut participants = Vec::new();
@@ -295,7 +296,7 @@ fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
 }
 
 /// Assesses the new cluster, given its nodes and the names of the nodes that have not joined it yet. `is_kept` means that an existing
-/// cluster was kept, instead of a new one built. `None` until the cluster has a quorum.
+/// cluster was kept, instead of a new one built. `None` until a server with a quorum has reported its voters.
 pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bool) -> Option<Progress> {
     let with_quorum = joined.iter().filter(|node| node.report.has_quorum == Some(true));
     let servers: Vec<(&Report, &Survey)> = with_quorum.filter_map(|node| Some((&node.report, node.survey.as_ref()?))).collect();

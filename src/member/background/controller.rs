@@ -64,7 +64,7 @@ const COMPACTIONS_MAX: usize = 64;
 pub(crate) enum Debt {
     /// Applied changes that are only in memory and in the log.
     Unwritten,
-    /// Records written since the oldest unfinished compaction was requested, or since a read last blocked it.
+    /// Records written since the oldest unfinished compaction was requested, or since a read last blocked it, whichever is later.
     Compaction,
     /// Space of compacted records that has yet to be freed.
     Waste,
@@ -260,9 +260,9 @@ impl Controller {
         self.delayed
     }
 
-    /// Checks a request that would bring the bytes in use to `needed`. During a compaction it is unknown how many of those bytes will
-    /// remain, so a request over the quota is still admitted. The request gets `Pending` instead if the previous compaction has kept more
-    /// than the quota, or if the overdraft is used up.
+    /// Checks a request that would bring the bytes in use to `needed`. A request over the quota gets `Exceeded`, unless a compaction is
+    /// running. It is then unknown how many bytes will remain, so the request gets `Available`. It gets `Pending`, however, if the previous
+    /// compaction has kept more than the quota, or if the overdraft is used up.
     pub fn check_quota(&self, needed: u64, is_compacting: bool) -> Quota {
         match self.quota {
             Some(quota) if needed > quota && !is_compacting => Quota::Exceeded,
@@ -271,7 +271,8 @@ impl Controller {
         }
     }
 
-    /// The bytes that were written while a read has blocked a compaction. Without that read, the compaction might have freed as many.
+    /// While a read blocks a compaction, the bytes written since the oldest unfinished compaction was requested; otherwise 0. Without that
+    /// read, the compaction might have freed as many.
     pub fn blocked_bytes(&self) -> u64 {
         if self.observed.is_blocked { self.compaction_lag() } else { 0 }
     }

@@ -18,7 +18,7 @@ use crate::runtime::environment::{Fault, has_planted_bug};
 /// The result of comparing hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum HashOutcome {
-    /// All hashes are the same.
+    /// All hashes are the same, or there are fewer than two.
     Equal,
     /// A majority of the voters agrees on a hash, and these members have a different hash.
     Wrong(Vec<u64>),
@@ -99,7 +99,8 @@ impl Suspects {
             HashOutcome::Undecided | HashOutcome::NoMajority => comparison.hashes.keys().copied().collect(),
         };
 
-        // Comparing the cached hashes of one compaction a second time proves nothing new.
+        // Two comparisons are independent unless both use the cached hashes of the same compaction. The planted bug, which exists only in
+        // the simulation, makes a single failure count as confirmed.
         let is_independent = |earlier: &HashSource| *earlier == HashSource::Recomputed || *earlier != comparison.source;
         let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_planted_bug(Fault::UnpinnedHashes);
         let confirmed: Vec<u64> = failed.iter().copied().filter(has_failed_before).collect();

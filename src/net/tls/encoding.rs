@@ -1,8 +1,8 @@
 //! The encoding of a certificate, checked as strictly as Go checks it.
 //!
 //! `x509-parser` is built to display certificates: it skips the parts that it cannot read, and ignores many tags. A verifier must not be so
-//! lenient, so [`is_well_formed`] first compares the DER with a grammar. A certificate that passes is read in full. [`name_constraints`]
-//! uses the same DER parser to extract a CA's permitted and excluded names.
+//! lenient, so [`is_well_formed`] first compares the DER with a grammar. `x509-parser` then skips no part of a certificate that passes.
+//! [`name_constraints`] uses the same DER parser to extract a CA's permitted and excluded names.
 //!
 //! Unlike Go, the grammar refuses trailing data in the extensions that restrict a certificate. It accepts a negative serial number, as
 //! etcd 3.5 does.
@@ -219,7 +219,7 @@ fn is_count(bytes: &[u8]) -> bool {
     is_integer(bytes) && matches!(bytes, [..0x80, rest @ ..] if rest.len() < 4)
 }
 
-/// The first byte counts the padding bits at the end, which must be zero.
+/// Whether the bytes are a valid bit string. The first byte counts the padding bits at the end, and those bits must be zero.
 fn is_bit_string(bytes: &[u8]) -> bool {
     matches!(bytes, [0]) || matches!(bytes, [padding @ ..8, .., last] if last & ((1 << padding) - 1) == 0)
 }

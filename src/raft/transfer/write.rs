@@ -4,7 +4,7 @@
 //! entry. [`SnapshotWriter`] then reads the history up to that revision while the member keeps running.
 //!
 //! ```text
-//! start = machine.begin_snapshot()?                          revision 900 held, entry 17, leases, alarms, membership
+//! start = machine.begin_snapshot()?                          revision 900 pinned, entry 17, leases, alarms, membership
 //! writer = SnapshotWriter::new(cluster, member, now, start)?
 //! while !writer.is_finished() { send(writer.step()?) }
 //! ```
@@ -40,8 +40,7 @@ pub(crate) struct SnapshotWriter {
     pin: Pin,
     /// The revision of the last compaction when the snapshot began.
     compacted: i64,
-    /// Pins the history from `compacted` on, until the writer is dropped. If space runs out, the store revokes this pin before `pin`, so
-    /// only this one is checked.
+    /// Pins the history from `compacted` on. If space runs out, the store revokes `floor` before `pin`, so a step checks only `floor`.
     floor: Pin,
     /// The next revision to write.
     next: Revision,

@@ -64,11 +64,13 @@ const PARALLEL_SEGMENTS: usize = if cfg!(test) { 3 } else { 16 };
 pub(super) struct LogFindings {
     /// The first damaged location: its offset in the file, and a description.
     pub suspect: Option<(u64, &'static str)>,
-    /// The log ends in bytes that are either a segment's former content or a damaged message.
+    /// The messages of the newest segment are followed by invalid bytes: either the segment's former content or a damaged message.
+    /// `suspect` is set too if a valid message follows those bytes.
     pub ambiguous_end: bool,
     /// The offset of the ambiguous bytes, if they start with a message header of this segment. In that case the message is damaged or torn.
     pub damaged_end: Option<u64>,
-    /// A cleared segment precedes a used one in the file. sled clears segments only after it has written a [summary](super::summary).
+    /// A cleared segment, one whose header is all zeros, precedes a used one in the file. sled clears segments only after it has written a
+    /// [summary](super::summary).
     pub has_gap: bool,
 }
 
@@ -158,6 +160,7 @@ impl EarlyEnd {
 /// The result of checking one segment on its own.
 #[derive(Clone, Copy)]
 enum Segment {
+    /// The header is all zeros: the segment was cleared, or never written.
     Unused,
     Damaged(&'static str),
     /// `early_end` is the offset of the first bytes that are neither a message nor zeros.
@@ -249,7 +252,8 @@ pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: 
     while at < within as usize {
         match parse_message(bytes, at, segment_number(start, segment_bytes)) {
             Some(message) if message.is_intact => at = message.end,
-            // A wrong checksum proves nothing. Nor does the end of an older segment, which may be partly reused.
+            // The intact messages end before `position`. That rules it out only if the newest segment has no further message. A wrong
+            // checksum proves nothing, and an older segment may be partly reused.
             damaged => return Ok(damaged.is_none() && start == newest),
         }
     }

@@ -55,7 +55,7 @@ impl Timed {
     }
 }
 
-/// The values of the [`SERIES`] in one interval.
+/// The values of the [`SERIES`] in one interval. A value is `None` if it is unknown, or is the mean of no operations.
 type Values = [Option<f32>; SERIES.len()];
 
 /// The values of one interval, and how long ago the interval ended.
@@ -71,12 +71,13 @@ pub(crate) struct RecentSamples(Mutex<Recorded>);
 
 #[derive(Default)]
 struct Recorded {
+    /// The reading with which the current interval began.
     last: Option<(Instant, Totals)>,
     samples: VecDeque<(Instant, Values)>,
 }
 
 impl RecentSamples {
-    /// Adds a sample if one is due.
+    /// Adds a sample if the current interval has lasted at least [`INTERVAL`]. The first call only begins an interval.
     pub fn record(&self, totals: Totals) {
         let now = Instant::now();
         let mut recorded = lock(&self.0);

@@ -1,10 +1,10 @@
 //! Finds the records of a catch-up step through the index, instead of scanning the history for them. A catch-up step reads past events for
 //! the watches of a stream that have fallen behind.
 //!
-//! The index lists the revisions of each key. The cost of a lookup thus grows with the number of watched keys, whereas the cost of a scan
-//! grows with the number of written records. Which is cheaper cannot be known in advance, so each stream decides by its [`Credit`]. A
-//! stream earns credit by scanning records that it does not need. A lookup may cost as much as the stream has earned. For example, for a
-//! watch that is 20,000 writes behind:
+//! The index has one *entry* per key, which lists the key's revisions. The cost of a lookup thus grows with the number of watched keys,
+//! whereas the cost of a scan grows with the number of written records. Which is cheaper cannot be known in advance, so each stream decides
+//! by its [`Credit`]. A stream earns credit by scanning records that it does not need. A lookup may cost as much as the stream has earned,
+//! up to `WatchLimits::lookup_entries`. For example, for a watch that is 20,000 writes behind:
 //!
 //! | watched keys | steps |
 //! |---|---|
@@ -41,8 +41,8 @@ const SHARED_REVISIONS_MAX: usize = 4096;
 pub(super) struct Credit {
     /// The credit, in records: the records that the last lookup has avoided scanning, plus the unneeded records that were scanned since.
     records: usize,
-    /// The credit that is needed before the next lookup is tried. After a lookup has run out of credit, the next one needs twice as much,
-    /// so all failed lookups together cost at most twice as much as the last.
+    /// The credit that is needed before the next lookup is tried. After a lookup has run out of credit, the next one waits until the credit
+    /// has doubled, so all failed lookups together cost at most twice as much as the last.
     required: usize,
 }
 
@@ -110,14 +110,15 @@ impl Writes {
         Writes { revisions: Vec::new(), upto, limit: limit.max(1), trimmed: 0 }
     }
 
-    /// Adds ascending revisions up to `upto`. If this call alone adds more than `limit`, it lowers `upto` to the first revision beyond the
-    /// limit, because `trim` would drop all later revisions anyway. `before` counts the revisions that this call has added so far.
+    /// Adds ascending revisions up to `upto`. If `ascending` alone has more than `limit`, lowers `upto` to the first revision beyond the
+    /// limit, because `trim` would drop all later ones anyway.
     fn extend(&mut self, ascending: impl Iterator<Item = Revision>) {
         for (before, revision) in ascending.enumerate() {
             if revision.main > self.upto {
                 break;
             }
             self.revisions.push(revision);
+            // `before` is the number of revisions that this call has added before this one.
             if before == self.limit {
                 self.upto = revision.main;
             }
