@@ -33,11 +33,11 @@ pub(super) fn respond(code: StatusCode, kind: HeaderValue, body: impl Into<Bytes
 /// The body of a request, from either version of HTTP.
 pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
-/// An extension of an HTTP/1 request. It is cancelled when the client has disconnected, or has closed its sending side.
+/// A token in the `extensions` of an HTTP/1 request. It is cancelled when the client has disconnected, or has closed its sending side.
 #[derive(Clone, Default)]
 pub(super) struct EndOfInput(pub CancellationToken);
 
-/// A part of a response body; over HTTP/1.1 it is sent as one chunk. It consists of pieces, each of which is freed as soon as it is sent.
+/// A part of a response body, which HTTP/1.1 sends as one chunk. Each of its pieces is freed as soon as that piece is sent.
 #[derive(Default)]
 pub(super) struct Chunk(VecDeque<Bytes>);
 
@@ -104,8 +104,8 @@ impl ResponseBody {
         ResponseBody::Whole { bytes: bytes.into(), held: None }
     }
 
-    /// Whether the body is a read that pins the history, that is, keeps its revision from being compacted until it is sent. Its client
-    /// [must keep reading](super::grpc::STREAM_STALL).
+    /// Whether the body streams a read that *pins* the history: the revision of the read is not compacted until the body is sent. The
+    /// client [must keep reading](super::grpc::STREAM_STALL).
     pub fn is_pinned(&self) -> bool {
         matches!(self, ResponseBody::Stream { is_pinned: true, .. })
     }

@@ -1,5 +1,7 @@
-//! Reads a store on another thread, and waits for as long as the store makes progress. A store that hangs blocks only one thread per
-//! reader, however often the reader is polled.
+//! Reads a backup store on another thread, and waits for as long as the store makes progress.
+//!
+//! A *read* is a job that may make many requests, and may span several calls of `StoreReader::poll`. Each call continues the pending read,
+//! so a store that hangs blocks only one thread per reader.
 
 use std::io;
 use std::sync::Arc;
@@ -19,11 +21,11 @@ use crate::runtime::tasks::TaskHandle;
 /// How long the store may go without a response before it counts as hung.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for a bucket that has already responded during this read. Among thousands of requests one may get lost, and the client repeats
-/// it only after 30 s.
+/// Replaces `STALL_TIMEOUT` for a bucket that has already responded during this read. Among thousands of requests one may get lost, and the
+/// bucket's client repeats it only after 30 s.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How long one call waits for a store that makes progress.
+/// How long one call of `poll` waits for a store that makes progress.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +57,7 @@ pub(crate) struct StoreReader<T> {
 struct PendingRead<T> {
     open: OpenStore,
     job: TaskHandle<Result<T>>,
-    /// The store's number of responses, and when it last changed.
+    /// The store's number of responses, and when that number last changed.
     responses: u64,
     progress_at: Instant,
     has_responded: bool,
@@ -75,7 +77,7 @@ impl<T: Send + 'static> StoreReader<T> {
     /// `runtime` must not be a server's runtime, because the server's shutdown would wait for a hung read.
     ///
     /// # Errors
-    /// Those of `open` and `work`; `Io` if the store hangs.
+    /// Those of `open` and `work`; `Io` if the store hangs. A hung read stays pending, and the next call checks it again.
     pub(super) async fn poll(
         &mut self,
         runtime: &Handle,
@@ -114,7 +116,8 @@ impl<T: Send + 'static> StoreReader<T> {
                 read.has_responded = true;
             }
 
-            // The check before a server's start uses a shorter timeout, because it delays that start. It must not wait for a retry.
+            // Allow time for the retry of a lost request, unless the caller has shortened `stall_timeout`. The search for a successor
+            // before a server's start shortens it, because it delays that start.
             let awaits_retry = read.open.is_bucket && read.has_responded && self.stall_timeout >= STALL_TIMEOUT;
             let stall_timeout = if awaits_retry { RETRY_TIMEOUT } else { self.stall_timeout };
             if read.progress_at.elapsed() >= stall_timeout {

@@ -47,7 +47,7 @@ impl LogConfig {
     pub(super) fn validate(&self) -> Result<()> {
         self.tracing.validate()?;
         let files = self.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
-        // Rotation needs exactly one file. It is also accepted, without effect, if there are several outputs and none is a file.
+        // Rotation needs exactly one file. Without any file it has no effect, and is refused with one output, but accepted with several.
         if !self.rotation.is_enabled || files == 1 || (files == 0 && self.outputs.len() > 1) {
             return Ok(());
         }
@@ -85,8 +85,8 @@ const DEFAULT_MAX_MEGABYTES: u64 = 100;
 pub(super) const ROTATION_JSON: &str = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
 impl LogRotation {
-    /// Applies the JSON object of `log-rotation-config-json`, and returns its unknown keys. The error does not quote the JSON, because the
-    /// caller adds it.
+    /// Applies the JSON object of `log-rotation-config-json`, and returns its unknown keys. Negative numbers count as 0. The error does not
+    /// quote the JSON, because the caller adds the JSON.
     pub(super) fn configure(&mut self, json: &str) -> std::result::Result<Vec<String>, String> {
         let settings: Map<String, Value> =
             serde_json::from_str(json).map_err(|err| format!("improperly formatted log rotation config: {err}"))?;

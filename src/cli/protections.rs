@@ -1,6 +1,6 @@
 //! Warnings for settings that should protect the data, by authentication, encryption or backups, but do not work as they were written.
 //!
-//! The member still starts, as in earlier releases. No warning quotes a value.
+//! These are not errors, so that a configuration that works with an earlier release still starts. No warning quotes a value.
 
 use std::ffi::OsString;
 
@@ -13,6 +13,7 @@ const PROTECTIONS: [(&str, &str); 3] =
     [("root-password", "enable authentication"), ("root-password-file", "enable authentication"), ("backup-key-file", "encrypt backups")];
 
 /// The warning for an empty value of a flag, which usually means that a secret was not filled in. `source` is the name as it was written.
+/// `None` unless the flag is in `PROTECTIONS`.
 pub(super) fn of_empty(flag: &str, source: &str) -> Option<Note> {
     let (_, purpose) = PROTECTIONS.iter().find(|(name, _)| *name == flag)?;
     Some(Note::warning(format!("{source} is empty, so it does not {purpose}")))
@@ -39,7 +40,7 @@ pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> 
 /// with `#x`, `!x` or `012`. `value` is the parsed value, `scalar` is that value as the text that the flag gets, and `text` is the whole
 /// file.
 pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str) -> Option<Note> {
-    // Return early unless the key is in `PROTECTIONS`: `of_empty` returns `None` for any other key.
+    // Return early unless the key is in `PROTECTIONS`.
     let empty = of_empty(key, key)?;
     // Find the value as it was typed, on the last line that has the key.
     let typed = text.lines().filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix(key)?.strip_prefix(':')).next_back();

@@ -14,8 +14,8 @@ use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 
-/// Maximum keys and bytes per page, unless the request has a limit. A page with more bytes is abandoned, and requested again with fewer
-/// keys; only a page with a single pair may exceed the size.
+/// Maximum keys and bytes per page, unless the caller has set the request's `limit`. A page with more bytes is abandoned, and requested
+/// again with fewer keys; only a page with a single key may exceed the size.
 const PAGE_KEYS_MAX: i64 = 1000;
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
@@ -45,7 +45,7 @@ pub struct Pages {
     client: Client,
     /// The request for the next page; `None` at the end.
     request: Option<RangeRequest>,
-    /// Whether the number of keys per page adapts to the size of the pairs. It does if the caller has set no limit.
+    /// Whether the number of keys per page adapts to the size of the keys and values. It does if the caller has set no limit.
     is_sized: bool,
     revision: i64,
     read: InFlight<Result<RangeResponse>>,
@@ -305,8 +305,8 @@ impl ListWatchState {
                 };
                 let listing = self.listing.finish(list).await?;
 
-                // Tell the watch which listed pair was written last, with the namespace added back to its key. If the watch later finds
-                // that the store lacks that write, the store was restored from a backup.
+                // Tell the watch which listed key was written last, with the namespace added back. If the watch later finds that the store
+                // lacks that write, the store was restored from a backup.
                 let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
                     Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
                     None => kv.clone(),

@@ -2,8 +2,9 @@
 //!
 //! # Layout
 //! As in etcd, the queue `n` has the keys `n/<lease in hexadecimal>`, each attached to its session's lease. A session puts its key unless
-//! the key exists. The session is first once no key under `n/` has a lower create revision. Until then it waits for the deletion of the key
-//! just before its own. So `etcdctl lock n`, `etcdctl elect n` and etcd's concurrency package use the same queues.
+//! the key exists. The key with the lowest create revision under `n/` is the *head*, and its session is *first*. Every other session waits
+//! for the deletion of the key just before its own. Because the layout is the same, `etcdctl lock n`, `etcdctl elect n` and etcd's
+//! concurrency package use the same queues.
 //!
 //! ```text
 //! lock n with lease 7    put n/7, create revision 20: the first
@@ -23,7 +24,7 @@
 //! # Invariants
 //! - Entering is a single idempotent transaction, so it may be retried if its response is lost. If the first attempt arrives after
 //!   the session has left the queue, the [session](super::session) deletes that key after its next renewal.
-//! - A waiter also watches its own key, which may be deleted with its lease, and reads it again before it counts as first.
+//! - A waiter also watches its own key, which may be deleted with its lease, and reads that key again before the waiter counts as first.
 //! - To leave the queue, the key is deleted only if it still has its create revision. Until the deletion is confirmed, or the session is
 //!   lost, the session does not enter the same queue again: entering needs the key's [*guard*](super::key_locks), which the leaving task
 //!   holds until then.
@@ -85,7 +86,7 @@ pub(super) struct QueueEntry {
     pub first_at: i64,
     /// Cancelled when the session is lost, or its audit finds the key deleted.
     pub lost: CancellationToken,
-    /// `None` if the key is not to be deleted when the entry is dropped.
+    /// Keeps the session's other tasks from using the key. `None` if the key is not to be deleted when the entry is dropped.
     guard: Option<KeyGuard>,
 }
 
@@ -120,8 +121,8 @@ impl SessionQueue {
         SessionQueue { session: session.clone(), prefix: queue_prefix(name), key: queue_key_of(name, session.lease()), granted: 0 }
     }
 
-    /// Enters the queue, or finds the session's existing key, and waits until it is first. Sets the key's value unless `value` is `None`.
-    /// If another task of the session is using the queue, waits for that task.
+    /// Enters the queue, or finds the session's existing key, and waits until the key is first. Sets the key's value unless `value` is
+    /// `None`. If another task of the session is using the queue, first waits until that task releases the key's guard.
     ///
     /// # Errors
     /// `SessionLost`; `QueueBlocked`; as [`Client::txn`].
@@ -140,7 +141,8 @@ impl SessionQueue {
         Ok(entry)
     }
 
-    /// Enters the queue, and returns the entry and whether it is first. Returns `None` if another task of the session is using the queue.
+    /// Enters the queue, and returns the entry and whether it is first. Returns `None` if another task of the session is using the queue,
+    /// but waits for a task that is already leaving it.
     pub async fn try_enter(self) -> Result<Option<(QueueEntry, bool)>> {
         match self.session.unless_lost(self.session.key_locks().try_lock(&self.key)).await? {
             Some(guard) => self.enter_with(guard, Bytes::new()).await.map(Some),
@@ -164,7 +166,8 @@ impl SessionQueue {
         entered.await.unwrap_or_else(|_| Err(if was_running { Error::Stopped.in_flight() } else { Error::Stopped }))
     }
 
-    /// Puts the session's key into the queue, unless it is there already. Also returns whether the key is the first.
+    /// Puts the session's key into the queue, unless it is there already; a foreign lease's existing key may be rewritten. Also returns
+    /// whether the key is the first.
     async fn put_key(self, guard: KeyGuard, value: Bytes) -> Result<(QueueEntry, bool)> {
         let SessionQueue { session, prefix, key, granted } = self;
         let put = PutRequest { key: key.clone(), value, lease: session.lease(), ..PutRequest::default() };
@@ -230,7 +233,7 @@ impl SessionQueue {
 }
 
 impl QueueKey {
-    /// The condition that the key exists.
+    /// The condition that the key exists with this create revision.
     pub fn held_condition(&self) -> Compare {
         Compare::create_revision_is(self.key.clone(), self.revision)
     }

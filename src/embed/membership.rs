@@ -9,9 +9,10 @@
 //! # }
 //! ```
 //!
-//! The *host* is the program that embeds a node. Any node accepts such a change from its host; a client forwards it to a server. The server
-//! checks that the change is possible (see below), and writes it to the Raft log. From then on the current leader carries it out, even if
-//! servers restart in the meantime. Here a cluster with the one server `a` grows by the clients `b` and `c`:
+//! The *host* is the program that embeds a node, and a *client* is a node that is not a server. Any node accepts a change from its host; a
+//! client forwards the change to a server. The server checks that the change is possible (see below), and writes it to the Raft log. From
+//! then on the current leader carries it out, even if servers restart in the meantime. Here a cluster with the one server `a` grows by the
+//! clients `b` and `c`:
 //!
 //! ```text
 //! in the Raft log                   on the nodes b and c
@@ -31,9 +32,9 @@
 //! silent or missing for that long. Even without that setting, the leader promotes a node that appears on the machine of a silent server.
 //! It also swaps supervised servers for clients, to spread the servers over zones. `reconcile/reconciler.rs` has the rules.
 //!
-//! The cluster keeps a target number of servers. Growing raises that number. Removing a live server lowers it if one or three servers
-//! remain, but never below an explicit `KV_SERVERS`. A server beyond that number is removed without a replacement when it is
-//! [drained](super::Node::drain), or has been silent for `replace_after`.
+//! The cluster keeps a target number of servers. Growing raises the target. Removing a live server lowers the target only if one or three
+//! servers remain, and never below an explicit `KV_SERVERS`. While there are more servers than the target, a server is removed without a
+//! replacement when it is [drained](super::Node::drain), or has been silent for `replace_after`.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
@@ -67,7 +68,7 @@
 //! - Once a client has been promoted in a server's place, the server is replaced even if it comes back. Until the client votes, calling
 //!   [`remove`](super::Node::remove) on the client cancels the replacement.
 //! - The first start of a promoted node as a server needs the other servers, and waits for them; later starts do not.
-//! - An order to grow or replace cancels an earlier promotion whose node stays down or unfit for 5 s. A node that waits for its host to
+//! - A request to grow or replace cancels an earlier promotion whose node stays down or unfit for 5 s. A node that waits for its host to
 //!   restart it does not count as down.
 //! - The replacement of a dead or removed server votes before it has the data, so that the cluster survives the leader's failure meanwhile.
 
@@ -92,7 +93,7 @@ mod record_change;
 pub(super) mod requests;
 pub(super) mod sync;
 
-/// Maximum queued changes from the host. When full, the host waits.
+/// Maximum queued changes from the host. When the queue is full, the host waits.
 pub(super) const REQUESTS_MAX: usize = 4;
 
 /// A request of the host.
@@ -105,7 +106,7 @@ pub(super) enum HostChange {
 pub(super) type HostRequest = (HostChange, oneshot::Sender<Result<()>>);
 
 /// Executes the host's requests in turn, each with the node's `current` context. A request keeps running even if it causes a change of
-/// role.
+/// role. Never returns, even after the host has closed the channel.
 pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, mut host: mpsc::Receiver<HostRequest>) -> Infallible {
     while let Some((request, answer)) = host.recv().await {
         // The host may have given up waiting.

@@ -1,6 +1,7 @@
 //! Reads all stored data from the disk at intervals, to find damage while the peers still have an intact copy.
 //!
-//! One *pass* verifies the small files, then the state, and then the log. It reads the state and the log at a limited rate.
+//! One *pass* verifies the *small files* (`identity`, the peers' URLs and the like), then the state, and then the log. It reads the state
+//! and the log at a limited rate.
 //!
 //! | damaged | response |
 //! |---|---|
@@ -9,13 +10,13 @@
 //! | a segment of the log | it is purged as soon as the state includes its entries |
 //! | `identity`, or another small file | it is written again |
 //!
-//! The store keeps a record of the damage that was found in it. While there is such a record, a pass reads the values through the page
-//! cache too, because a value may be damaged there and intact on the disk. A pass that finds nothing clears the record, because a
-//! compaction may have removed the damaged data. The exception is a recorded inconsistency in the history's structure: a pass verifies only
-//! checksums, so it never clears that.
+//! Damage that is found in the state is recorded. While there is such a record, a pass reads the values through the page cache too, because
+//! a value may be damaged there and intact on the disk. A pass that finds nothing clears the record: a compaction may have removed the
+//! damaged data. The exception is a recorded inconsistency in the history's structure: a pass verifies only checksums, so it never clears
+//! such a record.
 //!
-//! While the state is known to be damaged, the next pass begins after at most ten minutes, and skips the log unless it finds the state
-//! intact.
+//! While the state is known to be damaged, the next pass begins after at most ten minutes, whatever the interval. A pass that finds the
+//! state damaged ends there, without verifying the log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -131,7 +132,7 @@ impl Scrubber {
         });
         scrubbed.await?;
 
-        // One more small file: the record that the log lacks entries which this member has acknowledged.
+        // One more small file: the marker for a log that has lost entries which this member had acknowledged.
         self.fitness.lost_entries.scrub().await
     }
 
@@ -151,7 +152,8 @@ impl Scrubber {
             Ok((more, cursor.bytes))
         };
 
-        // A `suspect` is a defect in sled's own files, possibly in unused space. A rewrite either removes it, or fails if data is affected.
+        // The cursor's `suspect` is a defect in sled's own files, possibly in unused space. A rewrite either removes it, or fails if data
+        // is affected.
         if let Some(error) = self.paced(cursor, step).await?.suspect {
             tracing::warn!(%error, "the state's database may be damaged; rewriting it");
             let rewritten = self.background.defragment().await;

@@ -2,7 +2,8 @@
 //!
 //! Initial members need not talk to each other: member ids are derived from the peer URLs and the token, and the cluster id from the member
 //! ids. All members with the same `initial-cluster` thus get the same ids, which match etcd's ([`IdScheme`]). A joining member gets its id
-//! from the existing members, which must have added it first.
+//! from the existing members, which must have added it first. A *promoted* member, formerly a client node of the embedded mode, already
+//! knows its id. Here member `a` starts in each of the three ways, and `Members` is the peer call that returns the member list:
 //!
 //! ```text
 //! new       a=http://h1:2380,b=http://h2:2380 + token  ->  ids of a and b -> id of the cluster
@@ -57,8 +58,8 @@ pub(crate) struct Promotion {
     pub peer_urls: Vec<String>,
 }
 
-/// The reason for ignoring a response that is not `newest`. A member sets that field if it could read its member list linearizably, which
-/// needs a leader.
+/// The reason for ignoring a `MembersResponse` whose `newest` is false. A member sets that field if it could read its member list
+/// linearizably, which needs a leader.
 const NO_LEADER: &str = "it does not know of a leader";
 
 /// How often a promoted member logs that it is still searching for its cluster.
@@ -155,11 +156,11 @@ pub(super) fn members_at_each(
     urls.into_iter().map(ask).collect()
 }
 
-/// The identity of a member that joins a cluster which has added it before.
+/// The identity of a member that joins an existing cluster. The cluster must already have added the member.
 ///
 /// # Errors
-/// `Config` if no member responds, or the cluster's members do not match `initial-cluster`; the text says which. `Stopped` if startup was
-/// cancelled.
+/// `Config` if no member that knows a leader responds, this member has run before, or the cluster's members do not match `initial-cluster`;
+/// the text says which. `Stopped` if startup was cancelled.
 pub(super) async fn join_cluster(config: &Config, connector: &ChannelConnector, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Identity> {
     // A running cluster without a leader is about to elect one.
     let timeout = Duration::from_millis(config.election_timeout_ms) * JOIN_ELECTIONS;
@@ -218,7 +219,8 @@ pub(super) async fn join_promoted(
     }
 }
 
-/// Queries each member once. Sets `no_leader` if a member is up but knows of no leader.
+/// Queries each other member once. After an error, `no_leader` means that a retry may help: some members have responded, but none of them
+/// knows a leader.
 async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &mut bool) -> Result<Identity> {
     let members = config.initial_members()?;
     let mut failures = Vec::new();
@@ -231,7 +233,7 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
                 *no_leader = true;
                 failures.push(format!("{url}: {NO_LEADER}"));
             }
-            // After a mismatch the other peers are still heard, and the mismatch is reported only if none of them lists this member.
+            // After a mismatch the other responses are still checked, and the mismatch is reported only if none of them matches.
             Ok(reply) => match find_member(config, &members, &reply) {
                 Ok(identity) => return Ok(identity),
                 Err(err) => mismatch = Some(err),

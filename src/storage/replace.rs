@@ -1,4 +1,5 @@
-//! Replaces the member in a data directory with a restored, converted or exported one, and keeps the previous member.
+//! Replaces the member in a data directory with a restored, converted or exported one, and keeps the previous member. A *member* here is
+//! the directory `member` with its files. These paths are used in turn:
 //!
 //! ```text
 //! <data-dir>/restoring/member/              identity, log and state: written and synced
@@ -19,7 +20,7 @@
 //!   leave no `member` directory, and the data directory is then [refused](check_not_interrupted).
 //! - A directory that is in use by a server or another restore is rejected, and nothing in it is removed.
 //! - `old-...` holds the previous member. `changing-...` is left by a crash during the exchange, and holds either the previous or the new
-//!   member. This directory is never removed automatically.
+//!   member. `changing-...` is never removed automatically.
 
 use std::fs;
 use std::io;
@@ -49,7 +50,7 @@ const CHANGING: &str = "changing-";
 pub(crate) const OLD: &str = "old-";
 
 /// Calls `write` to fill an empty directory durably, then installs that directory as the member of `data_dir`. Returns the result of
-/// `write` and the previous member's new location.
+/// `write`, and the previous member's new location if there was a previous member.
 ///
 /// # Errors
 /// The directory is unchanged after `Config` (`wal_dir` cannot be used), `Locked`, `Io`, or an error from `write`. `Failed` means that the
@@ -103,7 +104,7 @@ pub(crate) fn replace_member<T>(
 /// the exchange.
 ///
 /// # Errors
-/// `Config` if the directory would be replaced too.
+/// `Config` if `wal_dir` is inside `member` or `restoring`, so that it would be replaced too.
 pub(crate) fn separate_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> Result<Option<&'a Path>> {
     let member = data_dir.join(MEMBER);
     let wal_dir = wal_dir.filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
@@ -156,7 +157,7 @@ pub(crate) fn check_not_interrupted(data_dir: &Path) -> Result<()> {
     Err(Error::Format { path: data_dir.to_owned(), what })
 }
 
-/// Exchanges the previous member with the one in `working`. Returns the previous member's new location.
+/// Exchanges the previous member with the one in `working`. Returns the previous member's new location; `None` if there was no member.
 fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let restored = working.join(MEMBER);
     let member = data_dir.join(MEMBER);
@@ -176,7 +177,7 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
 
     // Exchange the contents instead of the directories if the new member is inside `member`, or if overlayfs refuses the rename
-    // (`CrossesDevices`). `contents::begin` only commits to that exchange. It is then unfinished, and `contents::finish` moves the files.
+    // (`CrossesDevices`). `contents::begin` only marks that exchange as begun; `contents::finish`, below, moves the files.
     let attempt = if parent == member { contents::begin(&changing) } else { exchange(&changing.join(MEMBER), &member) };
     let exchanged = match attempt {
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::CrossesDevices => contents::begin(&changing),

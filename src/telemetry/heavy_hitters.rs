@@ -21,7 +21,7 @@ use std::hash::Hash;
 use crate::runtime::throttle::{sort_yielding, yield_if_throttled};
 
 pub(crate) struct HeavyHitters<K, V> {
-    /// Each value, with an upper bound of its key's weight.
+    /// For each key, an upper bound of its weight, and its value.
     rows: HashMap<K, (u64, V)>,
     capacity: usize,
     evicted_weight: u64,
@@ -70,7 +70,7 @@ impl<K: Ord + Hash, V: Default> HeavyHitters<K, V> {
         self.evicted_weight
     }
 
-    /// Resets all values, and ignores keys without a row from now on.
+    /// Resets the weight and the value of each row, and ignores keys without a row from now on.
     pub fn recount(&mut self) {
         self.is_recounting = true;
         self.rows.values_mut().for_each(|row| *row = Default::default());

@@ -3,9 +3,9 @@
 //! here.
 //!
 //! # Abandoned keys
-//! The key of a cancelled or failed call must be deleted, even if that has to wait for a leader. But its caller may meanwhile have called
-//! again at another member, and hold the lock with the same key. So a call that finds its key writes it again, and the deletion is
-//! conditional on the key's mod revision:
+//! The key of a cancelled or failed call must be deleted, even if that has to wait for a leader. But the caller may meanwhile have called
+//! again at another member, and hold the lock with the same key. So a call whose key already exists writes the key again, and the deletion
+//! is conditional on the key's mod revision:
 //!
 //! ```text
 //! member A   Lock with lease 7 puts n/7 at revision 20, and waits. A loses its leader, and the call is cancelled.
@@ -13,8 +13,7 @@
 //! member A   deletes n/7 if its mod revision is still 20: nothing happens.
 //! ```
 //!
-//! If that condition fails, the key is still deleted on another condition: that an older key is ahead of it, so that it cannot hold the
-//! lock.
+//! If the mod revision has changed, the key is deleted only if an older key is still ahead of it, because it then cannot hold the lock.
 //!
 //! A key is *granted* when a call returns it as the holder. No deletion is pending for the mod revision of a granted key, so a later call
 //! need not write the key again. Each member therefore remembers the mod revisions that it has granted, and a holder that calls the same
@@ -56,9 +55,9 @@ pub(crate) struct QueueCalls {
     /// The keys in use. If a call is cancelled and retried with the same lease, the retry waits until the cancelled call has made its first
     /// attempt to delete the key.
     keys: Arc<KeyLocks>,
-    /// The mod revisions of the keys that were granted last.
+    /// The mod revisions of the most recently granted keys.
     granted: Arc<Mutex<BTreeSet<i64>>>,
-    /// The calls, each until it has been granted or has deleted its key.
+    /// Tracks each call until its key has been granted or deleted.
     running: TaskTracker,
     stopping: CancellationToken,
 }
@@ -166,8 +165,8 @@ pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &B
     {
         return client.txn(delete_if(Compare::create_revision_is(head.key, head.create_revision))).await.map(drop);
     }
-    // The retries may take long, so let the next call with this key proceed. That call rewrites the key, so the retries can no longer
-    // delete the key.
+    // The retries may take long, so let the next call with this key proceed. That call changes the mod revision, after which a retry
+    // deletes nothing.
     drop(guard);
 
     let mut backoff = RETRY_BACKOFF;

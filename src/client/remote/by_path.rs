@@ -1,5 +1,5 @@
-//! Calls that are addressed by method path and carry encoded messages. A proxy forwards calls this way. The client's own
-//! unary calls, except ranges, use it too, so that tonic's client and the retries are compiled once for all methods.
+//! Calls that are addressed by method path and carry encoded messages. A proxy forwards calls this way. The client's own unary calls,
+//! except ranges, are made this way too, so that tonic's client and the retries are compiled once for all methods.
 //!
 //! The client's typed calls for members, users and roles are here too, because they only encode a request and decode its response.
 
@@ -54,8 +54,8 @@ pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = R
 impl RemoteBackend {
     pub async fn unary(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
         let response: RawMessage = self.request_encoded(method, request).await?;
-        // Remember the TTL of a new lease. When a proxy forwards a renewal, it waits for the current member for a limited time before it
-        // tries all members. A short TTL shortens that time.
+        // Remember the TTL of a new lease. When a proxy forwards a renewal, it waits a limited time for the current member before it tries
+        // all members, and a short TTL shortens that wait.
         if method.path == methods::LEASE_GRANT.path
             && let Ok(lease) = LeaseGrantResponse::decode(response.0.clone())
         {
@@ -79,7 +79,8 @@ impl RemoteBackend {
         Ok(std::mem::take(&mut *lock(&response)))
     }
 
-    /// Makes a unary call, with the retries of `call`. This function is not generic, so it returns the response through `decode`.
+    /// Makes a unary call, with the retries of `RemoteBackend::call`. This function is not generic, so it returns the response through
+    /// `decode`.
     ///
     /// `decode` is part of each attempt, so that a member with an undecodable response counts as failed, and the outcome as unknown.
     #[inline(never)]
@@ -104,7 +105,7 @@ impl RemoteBackend {
             let request = request.map(|message| stream::iter([message]));
             ready(to).await?.streaming(request, path.clone(), ProstCodec::<RawMessage, RawMessage>::default()).await
         });
-        // `classify` interprets the status with which the stream fails. It has other rules for a backend that relays the calls of others.
+        // `classify` converts the status with which the stream fails. The rules differ for a proxy's backend, which forwards calls.
         let classify = self.classifier();
         Ok(until_trailers(responses.await?).map_err(move |status| classify(&status).into_error()).boxed())
     }

@@ -34,7 +34,8 @@ pub struct CredentialsSummary {
 }
 
 impl Admin {
-    /// As [`issue_credentials`](Self::issue_credentials) with the default options. It also works with servers of release 0.1.2.
+    /// As [`issue_credentials`](Self::issue_credentials) with the default options, but certifies the key with which this `Admin` connects,
+    /// instead of a new key. It also works with servers of release 0.1.2.
     ///
     /// # Errors
     /// See [`Admin`]; `Io`.
@@ -60,7 +61,7 @@ impl Admin {
         self.fetch_credentials(Kind::Issue(request), &key, dir).await
     }
 
-    /// Lists the credentials that are neither expired nor revoked, by name. Credentials issued by release 0.1.2 are not listed.
+    /// Lists the credentials that are neither expired nor revoked, sorted by name. Credentials issued by release 0.1.2 are not listed.
     ///
     /// # Errors
     /// See [`Admin`].
@@ -79,8 +80,8 @@ impl Admin {
         Ok(summaries)
     }
 
-    /// Revokes all credentials with this name, or those with this id, and ends their connections. With `force`, the id need not be known,
-    /// and may be a client node's. Returns the ids.
+    /// Revokes all credentials whose name or id is `name`, and ends their connections. With `force`, the id need not be known, and may be a
+    /// client node's. Returns the revoked ids.
     ///
     /// # Errors
     /// See [`Admin`].
@@ -89,11 +90,13 @@ impl Admin {
         Ok(outcome.credentials.into_keys().collect())
     }
 
+    /// The key with which this `Admin` connects. Fails if the cluster does not have its own CA.
     fn own_key(&self) -> Result<&NodeKey> {
         let no_ca = || ineligible(NO_OWN_CA, "credentials exist only with certificates from KV_TOKEN");
         Ok(self.dialer.tls.as_ref().ok_or_else(no_ca)?.key())
     }
 
+    /// Sends `command`, which requests a certificate for `key`, and writes the three files. Returns the id of the credentials.
     async fn fetch_credentials(&self, command: Kind, key: &NodeKey, dir: &Path) -> Result<String> {
         let Outcome { certificate, authorities, .. } = self.send_to_server(&Request::Command(command)).await?;
         let authorities: String = authorities.iter().map(|der| certificate_pem(der)).collect();

@@ -1,8 +1,8 @@
 //! The link to one member: its addresses, its reachability, the routing of calls, and the streams that the [`dial`] task keeps open.
 //!
 //! Calls are divided among three *lanes*: control, log and bulk. A lane has at most two streams, one dialed by each side, and calls use the
-//! newer stream. If the member accepts connections but not streams, the link falls back to [unary] calls, [pings](ping) with those, and
-//! periodically retries opening streams. A *route* is whichever of the two currently carries a lane's calls: a stream or a unary channel.
+//! newer stream. If the member accepts connections but not streams, the link falls back to [unary] calls, also for its [pings](ping), and
+//! periodically retries opening streams. A lane's *route* is the stream or the unary channel that currently carries its calls.
 //!
 //! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, the loss is detected within two
 //! round trips.
@@ -189,8 +189,8 @@ impl Link {
         changed
     }
 
-    /// Closes the link if the membership does not list the member, and only the transport and the dialing task still hold the link. Returns
-    /// whether it did.
+    /// Closes the link if the membership does not list the member, and only the transport and the dialing task still have a reference to
+    /// the link. Returns whether the link was closed.
     pub(super) fn close_if_unused(self: &Arc<Self>) -> bool {
         let is_unused = Arc::strong_count(self) <= 2 && !self.is_listed();
         if is_unused {
@@ -213,7 +213,7 @@ impl Link {
         if state.is_connected() { None } else { state.failed }
     }
 
-    /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
+    /// Whether all recent pings took at least `limit`. With a control stream, the result is false if a large transfer explains the delay.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
         // Without a control stream, go by the unary pings.
@@ -399,7 +399,8 @@ impl Link {
                     self.id
                 )));
             }
-            // The call has failed. If its stream is still in use, the failure was only silence. Otherwise look for a further stream.
+            // The call has failed. If its stream is still in use, the other process is silent, which proves nothing. Otherwise look for a
+            // further control stream with another session id.
             if other().is_some_and(|current| Arc::ptr_eq(&current, &stream)) {
                 return Err(Status::unavailable(format!("the previous process of member {:x} may still be running", self.id)));
             }
@@ -416,7 +417,7 @@ impl Link {
             tracing::info!("remote-peer-id" = %format_args!("{:x}", self.id), "established TCP streaming connection with remote peer");
         }
 
-        // Close the streams to the member's previous process, and the stream that the same side has dialed for this lane before.
+        // Close the streams to the member's previous process, and this lane's earlier stream in the same direction.
         state.streams.retain(|old| {
             let has_restarted = old.hello.session != stream.hello.session;
             let is_replaced = (old.lane(), old.is_outbound) == (stream.lane(), is_outbound);
@@ -462,9 +463,9 @@ impl Link {
         lock(&self.state).missing_lanes()
     }
 
-    /// Replaces the streams of these lanes that have received nothing recently. Called when the control lane has timed out, or when the
-    /// member reports that it lacks these lanes. In both cases the streams have probably failed, and an idle stream would take longer to
-    /// notice that by itself. A new stream is spared, because the report may predate it.
+    /// Replaces those streams of these lanes that are *quiet*: they have received nothing recently. Called when the control lane has timed
+    /// out, or when the member reports that it lacks these lanes. In both cases the streams have probably failed, and an idle stream would
+    /// take longer to notice that by itself. A new stream is spared, because the report may predate it.
     fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
@@ -473,7 +474,7 @@ impl Link {
     /// Handles a one-way firewall, which blocks the streams that one side has dialed. The *suspects* are the streams that this member has
     /// dialed if `is_outbound` is set, and otherwise the streams that it has accepted. They are replaced if all of this holds:
     /// - `overdue`, the time by which a ping is late, exceeds two round trips. A retransmission may take that long.
-    /// - All suspects are *quiet*: they have received nothing recently.
+    /// - All suspects are quiet.
     /// - A stream that was dialed in the other direction is not quiet.
     fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();

@@ -29,8 +29,8 @@ pub fn certificate_chain(mut input: &[u8]) {
         params
     });
 
-    // A selector's high four bits choose the certificate, and the highest also marks an extension as critical. Its low four bits are an
-    // index into `EXTENSIONS`; an index past the end makes the record an edit.
+    // A selector's high four bits choose the certificate (modulo 3), and the highest bit also marks an extension as critical. The low four
+    // bits are an index into `EXTENSIONS`; an index past the end makes the record an edit.
     let mut edits = Vec::new();
     while let [selector, length, rest @ ..] = input {
         let (value, rest) = rest.split_at(usize::from(*length).min(rest.len()));

@@ -4,11 +4,11 @@
 //! 2. Send the chunks, several at a time. After a failure, resend those that the member has not acknowledged.
 //! 3. Repeat the install request until the member reports the outcome.
 //!
-//! A transfer is abandoned after [`STALL_TIMEOUT`] without progress, or when the entries that follow the snapshot have to be purged from
-//! the log. openraft then starts a new transfer with a new snapshot.
+//! A transfer fails after [`STALL_TIMEOUT`] without progress, or when the entries that follow the snapshot have to be purged from the log.
+//! openraft then starts a new transfer with a new snapshot.
 //!
-//! A snapshot *pins* the history, which blocks compactions. So the snapshot is dropped if the receiving member is down. No new snapshot is
-//! started until that member responds, because starting one copies all metadata on the leader's main thread.
+//! A snapshot *pins* the history, which blocks compactions. So the snapshot is dropped if the check in step 1 fails. No new snapshot is
+//! started until the member passes that check, because starting one copies all metadata on the leader's main thread.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl Upload<'_> {
 }
 
 enum Failure {
-    /// The transfer may be resumed.
+    /// The transfer may be resumed, unless it has stalled or the status is `FailedPrecondition`; `put_chunks` decides.
     Temporary(Status),
     Final(Status),
 }
@@ -76,13 +76,13 @@ impl MemberClient {
     /// Sends a snapshot and waits for its installation. `vote` is this leader's Raft vote; returns the vote that the member replies with.
     ///
     /// # Errors
-    /// The cause of the failure; a retry needs a new snapshot. If the member is down, the error is returned only once it is up again,
-    /// however long that takes.
+    /// The cause of the failure; a retry needs a new snapshot. If the member is down or refuses snapshots at the start, the error is
+    /// returned only once it accepts them, however long that takes.
     pub(in crate::raft) async fn send_snapshot(&self, vote: &Vote, start: SnapshotStart) -> Result<Vote, Status> {
         let trailer = match self.check_accepts_snapshots().await {
             Ok(trailer) => trailer,
             Err(status) => {
-                // Release the pins, and wait for the member. Then fail, so that openraft starts over with a current snapshot.
+                // Release the pin on the history, and wait for the member. Then fail, so that openraft starts over with a current snapshot.
                 drop(start);
                 let peer = format!("{:x}", self.id());
                 tracing::warn!(peer, error = status.message(), "a member needs a snapshot; it is sent when the member accepts one");
@@ -188,9 +188,8 @@ impl MemberClient {
                 return Err(Failure::Temporary(Status::unavailable(refused)));
             }
 
-            // `have` is the number of bytes that the member has stored, and is at least `range.end` if all went well. If it ends just
-            // before this chunk, the chunk can be sent again. Any other shortfall ends the transfer, because earlier chunks are no longer
-            // kept.
+            // `have` is the number of bytes that the member has stored, and is at least `range.end` if all went well. If only this chunk is
+            // missing, it can be sent again. Any other shortfall ends the transfer, because earlier chunks are no longer kept.
             if have == range.start {
                 return Err(Failure::Temporary(Status::data_loss("a chunk arrived damaged or out of order")));
             }

@@ -84,7 +84,7 @@ impl KeySet {
     }
 }
 
-/// Looks up ascending keys in several sets. A set that lacks a key is not searched again before the start of its next range.
+/// Looks up ascending keys in several sets. A set that lacks a key is not searched again until the keys reach that set's next range.
 struct AscendingLookup<'a, I> {
     /// The sets that have not been searched yet. Most checks end at the first set that contains their key.
     unseen: I,
@@ -136,8 +136,9 @@ impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
             return self.0.clone().any(|set| set.containing(key).is_some());
         }
 
-        // Follow the granted ranges from `key` until one reaches `range_end`. An empty request range therefore passes if its start key is
-        // granted, as it does in etcd in most cases. A `range_end` of `[0]` means no upper bound, which only an unbounded range reaches.
+        // Follow the granted ranges from `key` until one reaches `range_end`. An empty request range (`range_end <= key`) therefore passes
+        // if `key` is granted; etcd mostly does the same. A `range_end` of `[0]` means no upper bound, which only an unbounded range
+        // reaches.
         let reaches_end = |end: &[u8]| range_end != [0] && range_end <= end;
         let mut lookup = AscendingLookup::new(self.0.clone());
         let mut from = key;

@@ -1,6 +1,7 @@
-//! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest.
+//! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest. In this module a
+//! *value* and its *key* are those of the backend.
 //!
-//! - A *record* is one version of a key, or a *tombstone*, which marks the key's deletion. Its revision, the pair `main` and `sub`,
+//! - A *record* is one version of a user's key, or a *tombstone*, which marks that key's deletion. Its revision, the pair `main` and `sub`,
 //!   identifies it.
 //! - A *block* holds consecutive records. A record too large for a block is split into *chunks*.
 //! - A *dead* record was removed by a compaction, and is marked in its block's bitmap.
@@ -25,8 +26,8 @@
 //! the stored bytes are a [`LargeRecord`] reference instead of the record. `crc` covers the revision, the tombstone flag and the record's
 //! own bytes (for a large record, the bytes of all its chunks), and stays with the record when it moves to another block.
 //!
-//! A block's key is the tag `01` and the revision of its first record. For example, the record `ab` at revision 2 and the tombstone `c` at
-//! revision 3, both with sub revision 0, are stored under the key `01 0000000000000002 00000000` as
+//! A block's key is the tag `01` and the revision of its first record. For example, a record with the bytes `ab` at revision 2 and a
+//! tombstone with the byte `c` at revision 3, both with sub revision 0, are stored under the key `01 0000000000000002 00000000` as
 //! ```text
 //! 01 00 0002
 //! 0000000000000002 00000000 00000002 crc
@@ -45,8 +46,8 @@ use crate::storage::keys::Key;
 use crate::storage::{Record, Revision, VALUE_BYTES_MAX};
 use crate::util::checksum::{crc32c, crc32c_append, crc32c_combine};
 
-/// Maximum number of records in an ordinary block. With 16, 32 and 64 records of 300 bytes, a `write_out` to sled took 1.7, 1.4 and 1.2 us
-/// per record, and a random `get` from 300 MB with a 64 MB cache took 70, 105 and 150 us.
+/// Maximum number of records per block, except for the tombstones of a large delete. With 16, 32 and 64 records of 300 bytes, a `write_out`
+/// to sled took 1.7, 1.4 and 1.2 us per record, and a random `get` from 300 MB with a 64 MB cache took 70, 105 and 150 us.
 pub(super) const BLOCK_RECORDS: usize = 32;
 
 /// Maximum size of a stored block. A record that does not fit in a block is stored in chunks.

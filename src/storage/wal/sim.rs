@@ -82,16 +82,19 @@ struct SimDiskState {
     /// The number of file syncs, or writes, that succeed before one fails.
     fail_sync_in: Option<u64>,
     fail_write_in: Option<u64>,
+    /// The free space in bytes; `u64::MAX` means unlimited.
     free: u64,
-    /// While set, file syncs block. `hold_creates` does the same for creates, and `waiting` counts the blocked calls.
+    /// While set, file syncs block.
     hold_syncs: bool,
     /// While set, file syncs fail for lack of space.
     refuses_overwrites: bool,
     /// While set, renames fail for lack of space.
     refuses_renames: bool,
+    /// While set, creates block.
     hold_creates: bool,
-    /// The error of each call that needs a descriptor.
+    /// While set, creates and opens fail with this error.
     open_errno: Option<i32>,
+    /// The number of calls that `hold_syncs` or `hold_creates` blocks.
     waiting: u64,
     file_syncs: u64,
 }
@@ -196,7 +199,7 @@ impl SimDisk {
         self.inner().cut();
     }
 
-    /// Kills the process: written data stays, whether durable or not, and old handles fail.
+    /// Kills the process: written data stays, whether durable or not, and old handles fail. All calls fail until `power_on`.
     pub fn kill(&self) {
         let mut inner = self.inner();
         inner.era += 1;
@@ -213,7 +216,7 @@ impl SimDisk {
         self.inner().refuses_overwrites = refuses;
     }
 
-    /// An independent copy, with everything durable.
+    /// An independent copy that is powered on, with all live content made durable.
     pub fn copy(&self) -> Arc<Self> {
         let mut inner = self.inner().clone();
         inner.pending.clear();

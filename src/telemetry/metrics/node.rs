@@ -6,7 +6,8 @@
 //! follow([http://10.0.0.1:5706])   quorate_endpoint_up{endpoint="http://10.0.0.1:5706"} 1, its latency, and its 99th percentile
 //! ```
 //!
-//! A server outside the embedded mode has only the series of its certificates. Unknown latencies are omitted.
+//! A member outside the embedded mode has only the series of its certificates. A server's latency series are omitted while the latency is
+//! unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -104,7 +105,7 @@ pub struct NodeFigures {
     warnings: Computed<BTreeSet<&'static str>>,
     mirror_age: Computed<Option<Duration>>,
     expiries: Computed<Vec<Expiry>>,
-    /// The process's last lack of file descriptors or threads. It has no series, and is used outside the embedded mode too.
+    /// The process's most recent shortage of file descriptors or threads. It has no series, and is used outside the embedded mode too.
     pub(super) shortage: std::sync::Arc<crate::util::shortage::RecentShortage>,
 }
 

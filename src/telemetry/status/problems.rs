@@ -14,7 +14,7 @@ use super::{Check, NodeRole, NodeWarning, Obstacle, ServerStatus, Status};
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem as Cause;
 
-/// The quota usage, in percent, at which the page shows a warning.
+/// The quota usage, in percent, at which the status page shows a warning.
 pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
 
 /// The number of log entries by which a server may lag before the page reports a problem. Servers respond at slightly different times, so
@@ -50,7 +50,8 @@ pub(crate) struct Problem {
     pub action: String,
     /// The name of the server that the problem is about, if it is about one.
     pub server: Option<String>,
-    /// Whether the problem lies with the reporting node itself. Any other problem could be a mere effect of that node being cut off.
+    /// Whether the problem certainly lies with the reporting node itself. Any other problem could be a mere effect of that node being cut
+    /// off.
     pub is_local: bool,
 }
 
@@ -252,7 +253,7 @@ impl Status {
         }
 
         // A problem of the whole cluster (`no_cluster`) replaces those of single servers. While the operator has to choose between two
-        // clusters, neither that problem nor servers that do not answer are reported.
+        // clusters, both the `no_cluster` problem and `server-away` are omitted.
         let mut problems = match self.no_cluster() {
             Some(_) if self.awaits_choice() => Vec::new(),
             Some(problem) => vec![problem],
@@ -303,7 +304,7 @@ impl Status {
         self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::Diverged(_) | NodeWarning::RestoreAbandoned(_)))
     }
 
-    /// The overall state for programs, and the verdict for people, given this status's problems.
+    /// Returns the overall state, for programs, and a headline for people. `problems` must be sorted worst first.
     pub(super) fn verdict(&self, problems: &[Problem]) -> (&'static str, &'static str) {
         let state = problems.first().map_or("healthy", |worst| worst.severity.name());
         let verdict = match (&self.access.refusal, problems) {
@@ -399,7 +400,7 @@ impl Status {
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
         // The role `Starting` covers the whole start of a node, whereas `notes.is_starting` is set only once the node belongs to a cluster.
-        // `failing_writes` reports that later phase.
+        // Only the phase before that is reported here; `failing_writes` reports the rest.
         if self.role == NodeRole::Starting && !self.notes.is_starting {
             let action = if self.notes.awaits_restore {
                 "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
@@ -459,7 +460,8 @@ impl Status {
     /// The problem of one server, if it has any: it has stalled after its promotion, is unfit, lags, or does not answer.
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
         let name = server.label();
-        // The id is 0 for a server that is in no member list. In the notes, 0 means that there is no stalled or surplus member.
+        // The id is 0 for a server that is in no member list. It must not match the notes' `stalled_member` or `surplus_member`, in which 0
+        // means none.
         let id = server.member.id;
         if id != 0 && id == self.notes.stalled_member {
             let detail = "It was promoted, and makes no progress in fetching the data.";
@@ -671,7 +673,7 @@ impl Status {
     }
 
     /// Like [`store_problem`](Self::store_problem), for *stranded* backups: those of an earlier cluster, beside which this cluster has
-    /// started empty. The problem keeps the id `backup-store`, which standalone members have always used for it.
+    /// started empty. The problem keeps the id `backup-store`, under which programs expect it from a standalone member.
     fn stranded_problem(&self) -> Option<Problem> {
         let reason = self.backups.as_ref()?.stranded.clone().filter(|_| self.role == NodeRole::Member)?;
         Some(Problem { id: "backup-store".into(), ..node_problem(&self.name, self.role, &NodeWarning::StrandedBackups(reason)) })

@@ -1,4 +1,6 @@
-//! The values that nodes agree on, and the state that each node stores.
+//! The types of the Paxos that bootstraps a cluster: the values that nodes agree on, and the state that each node stores.
+//!
+//! The *JOIN list*, or just *the list*, holds the addresses of the nodes that take part. Each address is an *entry*.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -162,7 +164,7 @@ impl NodeState {
         }
     }
 
-    /// This node's entry among the servers and founders that it knows.
+    /// The `NodeInfo` of `node`, which is this node's id, among the known servers and founders; `None` if it is neither.
     pub(crate) fn own(&self, node: NodeId) -> Option<&NodeInfo> {
         let known = self.known()?;
         known.servers.iter().chain(&known.decision.founders).find(|server| server.node == node)
@@ -178,22 +180,22 @@ pub struct Unbound {
     /// The highest ballot promised: the node takes part in no lower ballot.
     pub promised: Option<Ballot>,
     pub accepted: Option<(Ballot, Decision)>,
-    /// Maps the address of each listed node that belongs to a cluster to that cluster. It is filled only if they belong to several
-    /// clusters, and this node then joins none of those.
+    /// A conflict between clusters: the cluster that each entry has reported. Empty unless the listed nodes belong to several clusters, in
+    /// which case this node joins none of them.
     pub met: BTreeMap<String, u128>,
 }
 
 impl Unbound {
-    /// Whether this acceptor has accepted that decision.
+    /// Whether the last value that this acceptor has accepted is `decision`. The cluster id identifies a decision.
     pub fn has_accepted(&self, decision: &Decision) -> bool {
         self.accepted.as_ref().is_some_and(|(_, accepted)| accepted.cluster == decision.cluster)
     }
 }
 
-/// The parts of a JOIN list that Paxos needs; the driver knows how to reach the addresses.
+/// The parts of a JOIN list that Paxos needs; connecting to the addresses is left to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct JoinList {
-    /// A hash of the addresses, in any order, and the number of servers: equal for nodes with the same configuration.
+    /// A hash of the sorted addresses and of `servers`, so it is equal for nodes with the same configuration.
     pub id: u128,
     pub entries: Vec<String>,
     /// The number of servers that the cluster is to have.

@@ -116,9 +116,10 @@ impl PublicKeyData for PublicKey<'_> {
     }
 }
 
-/// Issues a certificate with a CA's key. The common name is the node's id, with a suffix if the credentials are read-only. For a server,
-/// `subject.server` has its member id, which becomes the organizational unit, and its host. Only a server's certificate includes the node's
-/// host, so that etcd's clients accept no other node at that host.
+/// Issues a certificate with a CA's key. The common name is the id of the node or the credentials, with a suffix if they are read-only.
+///
+/// `subject.server` is set only for a server, and holds its member id, which becomes the organizational unit, and its host. Other
+/// certificates are valid only for localhost, so that etcd's clients accept no other node at a server's host.
 ///
 /// # Errors
 /// `Failed` for a damaged key, or a host that cannot be in a certificate.
