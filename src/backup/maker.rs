@@ -4,8 +4,9 @@
 //! case the result is then recorded in the metrics and in the store.
 //!
 //! If several processes share a store, only one of them makes the scheduled backups. That process, normally the leader, is
-//! [*on duty*](BackupMaker::is_on_duty). Before each scheduled backup, it looks in the store for a *successor*: a cluster that a restore or
-//! a recovery has created to replace this cluster. A cluster that has been replaced must not write to the store.
+//! [*on duty*](BackupMaker::is_on_duty). Before each scheduled backup, it looks in the store for a *successor*: a cluster that a restore or a
+//! recovery has created to replace this cluster. If the successor has writes, this cluster is *fenced*: it stops its own writes, and must
+//! not write to the store.
 //!
 //! A *regular* backup is a scheduled or on-demand one. The other kind is a *base*, which continuous backups make as the start of their log.
 
@@ -63,15 +64,18 @@ pub(super) enum BackupScope {
     /// A member that shares the store with its peers, and is responsible for it while it leads.
     Leader(Arc<Member>),
     /// An embedded node, which shares the store with the others. Its cluster has a random id. A client node has neither `leads` nor a
-    /// `member`, and is never on duty.
+    /// `member`, and is never on duty. `expectation` decides whether the node reports a missing backup as overdue.
     Node { leads: Option<RunsSchedule>, member: Weak<Member>, expectation: Option<Arc<Expectation>> },
 }
 
+/// The progress and the latest results of this process's backups.
 #[derive(Default)]
 pub(super) struct Activity {
     pub is_running: bool,
     pub last_try: Option<LastTry>,
+    /// When the next scheduled attempt is due.
     pub next: Option<SystemTime>,
+    /// Why the last removal of expired backups failed, if it did.
     pub pruning_failure: Option<String>,
     /// The number of regular backups that this process has made.
     regular_backups: u64,
@@ -177,7 +181,7 @@ impl BackupMaker {
                 },
                 () = self.until_missed(&schedule, due), if may_have_missed => true,
             };
-            // A check that fails is repeated during the backup: see `make`.
+            // If the check finds a successor with writes, `accept_duty` returns false below. If the check itself fails, `make` repeats it.
             let retries_successor_check = !self.check_for_successor().await;
 
             after = environment::now();
@@ -204,8 +208,8 @@ impl BackupMaker {
         }
     }
 
-    /// Whether this process is responsible for scheduled and continuous backups now. A fenced cluster, which has stopped its writes because
-    /// of another cluster, leaves the store to that other cluster.
+    /// Whether this process is responsible for scheduled and continuous backups now. A fenced cluster leaves the store to the cluster that
+    /// caused the fence.
     pub fn is_on_duty(&self) -> bool {
         match &self.scope {
             BackupScope::Member { .. } => true,
@@ -214,8 +218,8 @@ impl BackupMaker {
         }
     }
 
-    /// Checks a shared store for a successor of this cluster, which may fence the cluster. Returns false if the check failed or timed out.
-    /// True does not mean that there is no successor: the caller learns that from `is_on_duty`.
+    /// Checks a shared store for a successor of this cluster, which may fence the cluster. Returns true if the check has completed or was
+    /// not needed, and false if it failed or timed out. The caller learns of a fence from `is_on_duty`.
     async fn check_for_successor(&self) -> bool {
         let member = match &self.scope {
             BackupScope::Member { .. } => None,
@@ -247,8 +251,7 @@ impl BackupMaker {
         Ok(())
     }
 
-    /// Returns whether this process makes the backup that is due now. On a node, also tells the [`Expectation`], which decides whether this
-    /// node reports a missing backup as overdue.
+    /// Returns whether this process makes the backup that is due now. On a node, also passes the answer to the [`Expectation`].
     fn accept_duty(&self) -> bool {
         let is_on_duty = self.is_on_duty();
         if let BackupScope::Node { expectation: Some(expectation), .. } = &self.scope {
@@ -258,7 +261,7 @@ impl BackupMaker {
     }
 
     /// Waits until this process is on duty, and then until it is time to make up for a missed backup. Never returns if none was missed.
-    /// `scheduled` is the time of the next regular backup.
+    /// `scheduled` is the time of the next scheduled attempt.
     async fn until_missed(&self, schedule: &Schedule, scheduled: SystemTime) {
         let mut backoff = DUTY_BACKOFF;
         let committed = loop {

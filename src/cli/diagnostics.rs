@@ -1,4 +1,4 @@
-//! The commands `quorate usage` and `quorate top`.
+//! Defines and parses the command lines of `quorate usage` and `quorate top`.
 
 use std::time::Duration;
 
@@ -82,6 +82,7 @@ pub(super) fn commands() -> [Command; 2] {
         .map(|command| command.args(flag::args(FLAGS)).args(cluster::args()).args(cluster::access_args()).after_help(cluster::NOTES))
 }
 
+/// Parses the flags of either command. `usage` has no `--duration`, so that field keeps its default there.
 fn parse_flags(matches: &ArgMatches) -> Result<ReportFlags> {
     let mut flags = ReportFlags { depth: 2, duration: Duration::from_secs(5), json: false };
     apply(matches, FLAGS, &mut flags)?;

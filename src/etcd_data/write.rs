@@ -45,14 +45,16 @@ pub(crate) fn write_snap_file(dir: &Path, position: &EtcdPosition) -> Result<()>
     files::write_whole(dir, &position.snapshot().file_name(), &file.encode_to_vec())
 }
 
-/// A WAL that is being written. It gets its name only when it is [finished](Self::finish).
+/// A WAL that is being written. It is a temporary file until it is [finished](Self::finish).
 pub(crate) struct EtcdLogWriter {
     dir: PathBuf,
     file: BufWriter<tempfile::NamedTempFile>,
+    /// The running checksum of the data of all records so far.
     crc: u32,
     member_id: u64,
-    /// The index that the WAL records as committed: that of the starting position. `last` advances with each entry.
+    /// The index that the WAL records as committed. It stays at the starting position.
     committed: u64,
+    /// The index of the last entry; it begins at the starting position.
     last: u64,
 }
 
@@ -85,13 +87,14 @@ impl EtcdLogWriter {
         self.append_kind(COMMAND, term, data)
     }
 
+    /// Like `append`, for an entry of any of etcd's entry types.
     pub(super) fn append_kind(&mut self, kind: i32, term: u64, data: Bytes) -> Result<()> {
         self.last += 1;
         self.write(ENTRY, Entry { kind, term, index: self.last, data }.encode_to_vec())
     }
 
-    /// Records the member as having voted in `term`, so that it cannot elect a second leader in that term. Then syncs the file, and returns
-    /// its path.
+    /// Records the member as having voted in `term`, so that it cannot elect a second leader in that term. Then syncs the file, gives it
+    /// its final name, and returns its path.
     ///
     /// # Errors
     /// `Io`.
@@ -107,6 +110,7 @@ impl EtcdLogWriter {
         files::sync_dir(&self.dir).map(|()| path)
     }
 
+    /// Writes one record in etcd's framing: an 8-byte length, the record, and padding to a multiple of 8 bytes.
     fn write(&mut self, kind: i64, data: Vec<u8>) -> Result<()> {
         self.crc = crc32c_append(self.crc, &data);
         let mut record = Record { kind, crc: self.crc, data: data.into() }.encode_to_vec();

@@ -7,9 +7,9 @@
 //! push e, f          queued until a batch completes and its permit is dropped
 //! ```
 //!
-//! A batch in flight takes one of a limited number of *slots*. While one batch is in flight, the next must be at least as long. The reason
-//! is that the callers of a completed batch return one by one. Without the rule, the first caller would take the free slot alone, and the
-//! disk would be idle while all other callers wait for a slot.
+//! A batch in flight takes one of the `BatchLimits::in_flight` *slots*. While any slot is taken, a new batch must have at least as many
+//! requests as the previous one. The reason is that the callers of a completed batch return one by one. Without the rule, the first caller
+//! would take the free slot alone, and the disk would be idle while all other callers wait for a slot.
 //!
 //! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. So there, a batch that has
 //! no slot or is too short is dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced
@@ -177,9 +177,10 @@ impl<T, R> Batcher<T, R> {
         Ok(answer)
     }
 
-    /// Waits for requests and for a free in-flight slot. The batch is in flight until the permit is dropped. `round_trip` is the time that
-    /// a batch spends on the network. Only one task may call this. Cancel safe. `None` would mean that a semaphore was closed, which never
-    /// happens.
+    /// Waits until a batch may be dispatched, in a slot or paced, and returns it with its permit. The batch is in flight until the permit
+    /// is dropped. `round_trip` is the time that a batch spends on the network.
+    ///
+    /// Only one task may call this. It is cancel safe, and never returns `None`, because the semaphores are never closed.
     pub async fn next(&self, round_trip: impl Fn() -> Duration) -> Option<(Vec<(T, ReplySender<R>)>, OwnedSemaphorePermit)> {
         loop {
             self.until(|queue| !queue.waiting.is_empty()).await;
@@ -236,7 +237,7 @@ impl<T, R> Batcher<T, R> {
         Some(permit)
     }
 
-    /// Takes a batch of queued requests, which may be empty.
+    /// Takes a batch from the queue at once, without a slot. Cancelled requests are dropped, so the batch may be empty.
     pub fn take(&self) -> Vec<(T, ReplySender<R>)> {
         let mut batch = {
             let Queue { waiting, previous_len } = &mut *lock(&self.queue);

@@ -49,10 +49,11 @@ const LEASES_MAX: usize = if cfg!(test) { 1000 } else { 4_000_000 };
 /// Maximum number of leases revoked per round. Other expired leases wait for the next round.
 const REVOKE_MAX: usize = 1000;
 
-/// How often a renewal polls whether an expired lease has been revoked.
+/// The pause before a renewal is retried, while its expired lease awaits revocation or the leader is unconfirmed. The expiry task also
+/// pauses this long if it cannot confirm the leadership.
 const EXPIRED_RETRY: Duration = Duration::from_millis(50);
 
-/// How often the expiry task polls while this member's state is corrupt or being replaced.
+/// How often the expiry task polls while this member's state is corrupt (*quarantined*) or out of date.
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Limits for forwarded renewals. A message holds up to 4096. The queue needs no limit, because the number of keep-alive streams bounds it.
@@ -108,8 +109,8 @@ impl LeaseKeeper {
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || previous_term == now.current_term);
         let term = if leads { now.current_term } else { 0 };
 
-        // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then. A sole
-        // voter needs no confirmation.
+        // `confirmed` is the latest instant at which this member is known to have led: each member of a quorum has acknowledged a message
+        // that was sent no earlier. A sole voter needs no confirmation.
         let confirmed =
             if leads && !self.ctx.leadership.is_sole_voter() { now.last_quorum_acked.map(|sent| sent.into_inner()) } else { None };
 
@@ -151,8 +152,8 @@ impl LeaseKeeper {
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
     }
 
-    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, which normally takes one round trip. Returns false if this member stops
-    /// leading.
+    /// Waits until [`is_confirmed`](Self::is_confirmed) holds, which normally takes one round trip. Returns false if this member does not
+    /// lead, begins to transfer its leadership, or stops.
     async fn confirm(&self, asked: Instant) -> bool {
         let mut changes = self.confirmed.subscribe();
         while self.term.load(Ordering::Relaxed) != 0 && self.ctx.leadership.transferring_to().is_none() {
@@ -245,6 +246,7 @@ impl LeaseKeeper {
         }
     }
 
+    /// Sends a batch of renewals in `ids` or, if that is empty, the single renewal of `id`. `None` if no leader has served the request.
     async fn ask_leader(&self, request: RenewRequest) -> Option<RenewResponse> {
         self.leader.response(request, self.ctx.request_timeout()).await.filter(|response| !response.not_leader)
     }

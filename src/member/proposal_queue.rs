@@ -1,8 +1,12 @@
 //! The leader's proposal queue: batches commands into log entries, and returns each command's outcome to its caller.
 //!
-//! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. Entries are
-//! [paced](super::write_pacer) to the rate at which the state can be written to disk, and proposals wait while the state or the log has too
-//! many unwritten bytes.
+//! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. A command takes these
+//! steps:
+//!
+//! 1. It waits for room in the queue, and while the state or the log has too many unwritten bytes.
+//! 2. It is queued, unless the log's disk has no room for it.
+//! 3. Its batch is [throttled](super::write_pacer) to the rate at which the state can be written to disk.
+//! 4. If disks are full by then, a command that needs space may still be refused. The rest of the batch is proposed as one entry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +72,8 @@ impl ProposalQueue {
     /// Proposes a command and waits for its outcome.
     ///
     /// # Errors
-    /// `NotLeader` if nothing was appended, because this member is not the leader or is transferring leadership.
+    /// `NotLeader` if nothing was appended, because this member is not the leader or is transferring leadership. Otherwise as `enqueue` and
+    /// `outcome`.
     pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply> {
         let wait = self.enqueue(command, deadline).await.map_err(|err| self.name_shortage(err))?;
         self.outcome(wait, deadline).await
@@ -109,7 +114,7 @@ impl ProposalQueue {
         if (is_quorum_full || self.fitness.is_disk_full()) && self.has_transferee() {
             return Some(ApplyError::NotLeader);
         }
-        // Full disks on a minority do not refuse puts: the other voters can still commit them.
+        // Puts are accepted while only a minority has full disks, because the other voters can still commit them.
         is_quorum_full.then_some(ApplyError::NoSpace)
     }
 
@@ -200,7 +205,7 @@ impl ProposalQueue {
         // out additional batches.
         while let Some((mut batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
             let bytes = batch.iter().map(|(_, caller)| caller.size()).sum();
-            // While a handover is expected, this leader is paced like a follower; see `set_handover_expected`.
+            // While a handover is expected, this leader is throttled like a follower; see `set_handover_expected`.
             if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed)).await.is_err() {
                 return;
             }

@@ -49,7 +49,8 @@ impl ReadIndex {
     /// `NotSupportedForLearner`: learners do not serve linearizable reads.
     pub async fn barrier(&self) -> Result<()> {
         if !self.ctx.leadership.is_sole_voter() {
-            // Fails while this member is about to be removed, with an error that makes the client try another member.
+            // A member that is about to be removed makes the client try another member. `member_barrier` checks this too, but here that
+            // error has to take precedence over the one for a learner.
             self.ctx.admission.check()?;
             self.ctx.leadership.check_voter()?;
         }
@@ -64,7 +65,7 @@ impl ReadIndex {
         }
 
         // A member sends its clients to other members if it has fallen behind (it is *shedding*), or is about to be removed (`admit`
-        // fails). The removal waits for the calls that were admitted.
+        // fails). The removal waits until `_call` is dropped.
         self.ctx.check_not_shedding()?;
         let _call = self.ctx.admission.admit()?;
         if environment::has_planted_bug(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
@@ -79,7 +80,7 @@ impl ReadIndex {
         if matches!(confirmed, Err(Error::Timeout)) {
             self.ctx.counters().slow_read_indexes.inc();
         }
-        // The inner error means that `confirm_batch` has dropped the read: the member stops, or has not applied the log in time.
+        // The outer error is that of the wait. The inner one means that `confirm_batch` has dropped the read without an answer.
         confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))
     }
 
@@ -98,7 +99,8 @@ impl ReadIndex {
         }
     }
 
-    /// Confirms a batch of reads, and lets them proceed once this member has applied the log up to their read index.
+    /// Confirms a batch of reads, and answers them once this member has applied the log up to their read index. If the member stops, or
+    /// does not apply the log in time, the reads are dropped, which fails them. `in_flight` is the batch's permit from the batcher.
     async fn confirm_batch(&self, mut reads: Vec<((), ReplySender<()>)>, in_flight: OwnedSemaphorePermit) {
         let entry = loop {
             if let Some(entry) = self.confirm().await {
@@ -109,7 +111,7 @@ impl ReadIndex {
                 return;
             }
 
-            // The next attempt starts after these reads have arrived, so it can confirm them too.
+            // Add the reads that were queued meanwhile. They have arrived before the next attempt starts, so it can confirm them too.
             reads.append(&mut self.reads.take());
             reads.retain(|(_, caller)| !caller.is_gone());
             if reads.is_empty() {

@@ -70,16 +70,16 @@ impl GrpcProxy {
         // Add the self-signed certificates, if the settings ask for them.
         acceptors.open_generated(&config.server)?;
 
-        // Open the mirror before the ports. It waits for the lock on its directory, which a proxy that is still stopping releases only
-        // after it has closed the same ports.
+        // Open the mirror before the ports, because that waits for the lock on the mirror's directory. A previous proxy that is still
+        // stopping releases the lock only after it has closed its ports, so they are free by then.
         let mut mirror = None;
         let mut saver = None;
         if !config.mirror.is_empty() {
             let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
-            // The store may have users, so the mirror is served only while the store allows anonymous reads.
+            // The cluster may have users, so the mirror is served only while the cluster allows anonymous reads.
             let checks_access = true;
             let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, checks_access)?);
-            // This text identifies the store, so that a mirror which was saved for other endpoints is discarded.
+            // This text identifies the cluster, so that a mirror which was saved for other endpoints is discarded.
             let store = format!("{:?} {}", config.endpoints, config.discovery_srv);
             saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
             mirror.start();
@@ -180,7 +180,7 @@ impl Proxies {
         }
     }
 
-    /// Registers this proxy in the format of etcd's naming package.
+    /// Registers this proxy in the format of etcd's naming package. `None` if proxies do not register.
     fn register(&self, ttl: i64) -> Option<Registration> {
         let prefix = self.prefix.as_ref()?;
         let address = self.own.client_urls.first()?;

@@ -52,8 +52,8 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
     Ok(Some(Password(password)))
 }
 
-/// Sets a warning in the member's health while the password does not protect the store. Resets the password once, if the settings ask for
-/// that. Runs until the future is dropped.
+/// Sets a warning in the member's health while the password is not in effect: authentication is disabled, or root does not have this
+/// password. Resets the password once, if the settings ask for that. Runs until the future is dropped.
 pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut password: Password) {
     // Wait until the member has applied all committed entries, so that its users are current.
     catch_up(member).await;
@@ -83,7 +83,7 @@ pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut pass
 }
 
 /// Returns a warning unless authentication is enabled and root has this password. With `must_reset`, replaces a different password instead
-/// of warning about it.
+/// of warning about it. A root user that logs in only by certificate is never reset.
 async fn check(member: &Member, Password(password): &Password, must_reset: bool) -> Result<Option<NodeWarning>> {
     if !member.machine.is_auth_enabled() {
         let reason = "a root password is set, but authentication is disabled: the password applies only to a new cluster";

@@ -6,8 +6,8 @@
 //! callbacks run in order. Only then is the next frame written, so a crash can leave at most one incomplete frame. Trailing bytes that are
 //! not a valid frame are a torn write and are removed. Any other unreadable data is corruption, and opening fails with the file and offset.
 //!
-//! In the diagram, the *cache* keeps the newest entries readable in memory, a *checkpoint* is a record of the log's state, and the *mark*
-//! is explained below.
+//! In the diagram, the *cache* keeps the newest entries readable in memory, a *checkpoint* is a record of the log's state, and a *mark*
+//! records that the frame before it is durable.
 //!
 //! ```text
 //! append ->  queue ->  [frame 7 ................][mark 7]        one segment file, filled with zeros in advance
@@ -17,19 +17,19 @@
 //! A segment is 64 MiB. A new log begins with segments of 1, 4 and 16 MiB, so that a small store stays small. Segments are also smaller
 //! on a disk without space for two full ones. Without `fsync`, no space is reserved.
 //!
-//! After a short idle period, a *mark* is written after the last frame, without a sync of its own. The mark records that the frame is
-//! durable, and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which
-//! was acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
+//! After a short idle period, a mark is written after the last frame, without a sync of its own. The mark also holds the newest committed
+//! log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which was acknowledged, from a torn write.
+//! Frames and records are described in `wal/frame.rs`.
 //!
-//! There are two threads. `quorate-log` writes, syncs and runs the callbacks. `quorate-log-space` recycles or removes purged segments, and
-//! prepares the next segment. Preparing reserves the segment's space and fills it with zeros, so that a sync need not update the file
-//! system's metadata. Appending waits neither for the disk nor for the threads. A purged segment that is kept for reuse is called a
-//! *spare*.
+//! There are two threads. The *writer thread*, `quorate-log`, writes, syncs and runs the callbacks. The *space thread*,
+//! `quorate-log-space`, recycles or removes purged segments, and prepares the next segment. Preparing reserves the segment's space and
+//! fills it with zeros, so that a sync need not update the file system's metadata. Appending waits neither for the disk nor for the
+//! threads. A purged segment that is kept for reuse is called a *spare*.
 //!
 //! # Invariants
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
-//! - The records on disk are always a prefix of the accepted records, in call order. The only exception is a purge, which frees space and
-//!   may therefore overtake entries that are waiting for space.
+//! - The records on disk are always a prefix of the records of all successful calls, in call order. The only exception is a purge, which
+//!   frees space and may therefore overtake entries that are waiting for space.
 //! - The first frame of a segment begins with a checkpoint, which holds a [`LogState`]. A segment whose entries are all purged can
 //!   therefore be removed as a whole. Segments are removed oldest first, and each removal is durable before the next begins.
 //! - A segment gets its name only once it is fully prepared and durable; the name is the sequence number, and sequence numbers have no
@@ -354,6 +354,7 @@ impl Wal {
         Self::read_on(Arc::new(disk), options)
     }
 
+    /// Like `read`, on any `Disk`. The files are opened as writable, for use after `accept`.
     fn read_on(disk: Arc<dyn Disk>, options: WalOptions) -> Result<(Wal, Recovered)> {
         let (shared, repair, recovered) = Self::recover(disk, options, true)?;
         Ok((Wal { shared: Arc::new(shared), repair: Mutex::new(Some(repair)), threads: Mutex::default() }, recovered))
@@ -532,8 +533,9 @@ impl Wal {
     pub fn truncate_after(&self, index: Option<u64>, done: WriteCallback) -> Result<()> {
         let mut state = self.shared.lock();
         let log = &state.log;
-        // The new last entry: `Some(None)` empties the log, and `None` means that the truncation would reach into purged entries. The first
-        // three arms are for an `index` that is beyond the end, in the log, or that of the last purged entry.
+        // Find the new value of `log.last`, which is itself an `Option`. The arms are, in order: `index` is beyond the end; it is in the
+        // log; it is the last purged entry; the whole log is removed. Any other truncation would reach into purged entries, and gives
+        // `None`.
         let last = match index {
             Some(index) if index >= log.next() => Some(log.last),
             Some(index) if index >= log.first => state.terms.get(index).map(Some),
@@ -565,6 +567,7 @@ impl Wal {
             return Err(Error::Failed("failed to purge the log: the index 2^64-1 is reserved".into()));
         }
         let mut state = self.shared.lock();
+        // A repeated purge becomes a barrier, which writes nothing, so that `done` still waits for the earlier purge to be durable.
         let is_already_purged = state.log.purged.is_some_and(|purged| purged.index >= upto.index);
         let request = if is_already_purged { WriteRequest::Barrier } else { WriteRequest::Purge(upto) };
         self.admit_control(&state, &request)?;
@@ -579,7 +582,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Checks that a vote, truncation or purge can be accepted. These may use the reserve at the end of the segment.
+    /// Checks that a vote, truncation or purge can be queued. These may use the reserve at the end of the segment.
     fn admit_control(&self, state: &WalState, request: &WriteRequest) -> Result<()> {
         state.admit(request.cost(), request.floor(self.shared.options.control_bytes()), QueueLimit::Ignored)
     }
@@ -598,7 +601,7 @@ impl Wal {
         self.shared.disk.path("").components().collect()
     }
 
-    /// The log's state including all accepted requests, durable or not.
+    /// The log's state including all queued requests, which are not durable yet.
     pub fn log_state(&self) -> LogState {
         self.shared.lock().log.clone()
     }
@@ -702,8 +705,8 @@ impl Wal {
         // `state.room` is the space left in the current segment, and `next` is the size of the prepared one. A prepared segment does not
         // count if a waiting request has asked for a larger one: it is about to be replaced, and the replacement may fail.
         let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.next_bytes_min);
-        // The room in both segments. A queued entry that does not fit into the current segment goes to the next one, and the end of the
-        // current one stays unused. That gap is an extra cost, beyond the entry's own bytes in `needed`. It is at most `queued_bytes`.
+        // The room in both segments. A queued entry that does not fit into the current segment leaves the end of that segment unused. The
+        // gap is at most `queued_bytes`, so they are subtracted here although `needed` already includes them.
         let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
         if needed <= state.room.max(with_next) {
             return Room::Available;
@@ -724,9 +727,10 @@ impl Wal {
             self.shared.wake_space();
         }
 
-        // The entries must wait for the space thread if their segment is too small, or if there is no next segment. The exception is a next
-        // segment that the thread delays on purpose, to reuse a file that is about to be purged: the current segment is then still more
-        // than three quarters empty. `awaits_next` tells `waits_at` and `is_starved` that the preparation holds up a caller.
+        // The entries must wait for the space thread if their segment is too small, or if there is no next segment. They need not wait if
+        // the thread delays the next segment on purpose, to reuse a file that is about to be purged (`expects_spare`): the current segment
+        // is then still more than three quarters empty. `awaits_next` tells `waits_at` and `is_starved` that the preparation holds up a
+        // caller.
         let is_preparing = is_too_small || (next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
         // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.
@@ -738,8 +742,8 @@ impl Wal {
         self.shared.lock().queued_bytes
     }
 
-    /// A progress counter of durable writes, or `None` if all accepted requests are durable and no caller is waiting for the next segment.
-    /// If the value stops changing, the disk has stalled.
+    /// A progress counter of durable writes, or `None` if all requests are durable and no caller is waiting for the next segment. If the
+    /// value stops changing, the disk has stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
         // The space thread may delay the next segment on purpose, to reuse one that is about to be purged. Such a delay does not mean that

@@ -1,9 +1,10 @@
-//! Checks a caller's ids, taken from the first message of a peer stream (its *hello*) or from the headers of a unary call.
+//! Decides whether to admit a call from another member, by its certificate and by the ids that it sends: those of the cluster, the caller
+//! and the callee. The ids are in the first message of a peer stream (its *hello*), or in the headers of a unary call.
 //!
 //! A caller is refused if it belongs to another cluster, addresses a different member, or was removed. The status is FAILED_PRECONDITION,
-//! with a message that names both sides. A joining node does not know these ids yet, so two calls are allowed without them: Members, and
-//! the service with which standalone members find their cluster. The bootstrap messages of embedded nodes (`Say`) carry no ids either; they
-//! are signed instead.
+//! with a message that names both sides. A joining node does not know the ids yet, so two calls are allowed without them: Members, and the
+//! service with which standalone members find their cluster. The bootstrap messages of embedded nodes (`Say`) carry no ids either; they are
+//! signed instead.
 //!
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
@@ -13,9 +14,9 @@
 //! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
 //! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. That window is short, because
-//! a member proposes the entry as soon as it has caught up. However, a member that joins as the third or fifth voter is not a learner
-//! first, and so may vote before it has caught up. After an undetected loss, the member can rejoin only once the others have elected a
-//! leader without its vote. That leader's messages then reveal whether the member has lost entries that it had acknowledged.
+//! a member proposes the entry as soon as it has caught up. However, the third and the fifth voter join without a phase as a learner, and
+//! so may vote before they have caught up. After an undetected loss, the member can rejoin only once the others have elected a leader
+//! without its vote. That leader's messages then reveal whether the member has lost entries that it had acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -46,7 +47,7 @@ pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Op
     }
 }
 
-/// Checks a unary call.
+/// Checks the ids in the headers of a unary call, if the call needs them.
 pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, members: &Members) -> Result<(), Status> {
     if path == SAY {
         return Ok(());

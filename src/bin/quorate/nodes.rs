@@ -19,7 +19,7 @@ use super::{recover, run_command, unsupported};
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
 /// How long the servers may take to accept writes after `quorate node resume`, and how often they are asked. A cluster becomes read-only
-/// when it meets an older cluster. `resume` *dismisses* the older cluster, so that writes are accepted again.
+/// when it meets an older cluster. `resume` *dismisses* the older cluster, which ends that state.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RESUME_POLL: Duration = Duration::from_millis(250);
 
@@ -129,7 +129,7 @@ async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
         }
         NodeCommand::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
         NodeCommand::Wait(timeout) => admin.wait_until_redundant(timeout).await.map(|()| "the cluster has all its servers".into()),
-        // The callers have handled the remaining commands.
+        // `run` has handled `Token`, and `execute_and_explain` the recoveries.
         _ => Err(unsupported()),
     }
 }

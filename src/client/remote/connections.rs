@@ -1,8 +1,8 @@
 //! The connections of a remote client, and the endpoints that it fails over to.
 //!
-//! Calls share the *current* connection. The [renewal](super::renew) of a lease that is about to expire goes to all members at once, over
-//! one *spare* connection for each destination. A *destination* is an endpoint, or one of its addresses if its name has several. A member
-//! is *silent* if it has not answered a health probe or a renewal, although another member has.
+//! A *destination* is an endpoint, or one of its addresses if its name has several. Calls share the *current* connection. The
+//! [renewal](super::renew) of a lease that is about to expire goes to all members at once, over one *spare* connection for each
+//! destination. A member is *silent* if it has not answered a health probe or a renewal, although another member has.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -221,8 +221,8 @@ impl Connections {
         Ok(connection)
     }
 
-    /// Makes `connection`, on which a lease renewal has just succeeded, the current one, unless its member is silent or another call has
-    /// connected meanwhile. `earlier` was the current connection when the renewal began. Also closes old spares.
+    /// Called when a lease renewal has succeeded on `connection`. Closes old spares, and makes `connection` the current one in place of
+    /// `earlier`, which was current when the renewal began. If the member of `connection` is silent, the current connection stays.
     pub fn keep(&self, connection: MemberConnection, earlier: Option<&MemberConnection>) {
         let mut state = lock(&self.state);
         state.spares.retain(|_, (_, created)| created.elapsed() < SPARE_AGE_MAX);

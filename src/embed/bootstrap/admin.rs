@@ -1,7 +1,7 @@
 //! The queue of membership changes for this node's server, and the tickets that guard operators' requests.
 //!
 //! A *ticket* is a random single-use value. An operator fetches it with a `Present` request, and sends it back with the `Order` for a
-//! change:
+//! change. The response `Ordered` carries the outcome:
 //!
 //! ```text
 //! Present                 -> ..., ticket 4f...
@@ -56,7 +56,7 @@ impl AdminRequests {
     /// Consumes the current ticket. The node has only one at a time, so of two operators who have fetched it, only the first succeeds.
     ///
     /// # Errors
-    /// `Busy` for any other ticket.
+    /// `Ineligible`, with the reason `BUSY`, if `ticket` is not the current one.
     pub fn redeem(&self, ticket: u128) -> Result<()> {
         let mut expected = lock(&self.ticket);
         if ticket != *expected {
@@ -72,6 +72,7 @@ impl AdminRequests {
     /// The change was refused, or its outcome is unknown.
     pub async fn submit(&self, change: MembershipChange) -> Result<()> {
         let outcome = self.enqueue(change)?.await;
+        // `in_flight` turns `Stopped` into `OutcomeUnknown` too, because the server may already have begun the change.
         outcome
             .unwrap_or_else(|_| Err(Error::OutcomeUnknown("the server stopped while applying the change".into())))
             .map_err(Error::in_flight)

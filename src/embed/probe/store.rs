@@ -9,6 +9,7 @@
 //!   the metrics and the log.
 //!
 //! The client nodes of a large cluster [stretch](crate::embed::cluster::pace) both intervals by a *slowdown* while the store is healthy.
+//! The `SPARSE_` constants apply to these nodes.
 //!
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
@@ -100,7 +101,7 @@ impl AvailabilityPublisher {
 /// The outcome of one probe.
 struct ProbeOutcome {
     /// The endpoint of the fastest server that has answered the linearizable read, with the read's duration and the server's alarms if they
-    /// were asked for. Otherwise the reason that no server answered.
+    /// were asked for. If no server answered, the error is the `Probe::Bad` or `Probe::Refused` for the tracker.
     found: Result<(String, ReadAnswer), Probe>,
     /// Whether a server has answered a read, at least a serializable one.
     can_read: bool,
@@ -133,7 +134,7 @@ pub(in crate::embed) struct ProbeTargets {
 pub(in crate::embed) struct ProbeState {
     began: Instant,
     tracker: Tracker,
-    /// Whether the last probe could read, and whether a write would have succeeded.
+    /// `kv` says whether the last probe could read, and `kv_write` whether a write would have succeeded.
     kv: bool,
     kv_write: bool,
 }
@@ -154,7 +155,7 @@ pub(in crate::embed) struct StoreProber {
     healthy_probes: u32,
     /// The endpoint that has answered the last probe.
     last: Option<String>,
-    /// The refusal caused by the most recently seen alarms, if they block writes.
+    /// A `Probe::Refused` if the most recently seen alarms block writes.
     alarms: Option<Probe>,
 }
 
@@ -271,6 +272,7 @@ impl StoreProber {
                 }
                 () = tokio::time::sleep(UPDATE_INTERVAL), if !probe.is_terminated() => tracker.passed(began.elapsed()),
             }
+            // Reached only when a probe has ended or is still in flight. The other branches do not change the availability.
             publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(), tracker.is_unreadable());
         }
     }
@@ -330,6 +332,7 @@ impl StoreProber {
         lacks_authority && node.role() == Role::Client && self.targets.endpoints.borrow().iter().all(|endpoint| is_tls(endpoint))
     }
 
+    /// Returns one probe: of the local server if there is one, and of the other servers if they may be needed.
     fn probe(&mut self, slowdown: Option<Slowdown>) -> BoxFuture<'static, ProbeOutcomes> {
         if self.awaits_admission() {
             return ready((None, Some(ProbeOutcome::failed(NOT_ADMITTED.into())))).boxed();
@@ -443,6 +446,8 @@ fn refusal(obstacle: Obstacle<'_>) -> Probe {
     Probe::Refused(obstacle.to_string())
 }
 
+/// Probes the server in this process with a linearizable read. If that fails, a serializable read (`read_request(true)`) tells whether the
+/// server is still readable.
 async fn probe_local(client: Client) -> ProbeOutcome {
     // The rest of the timeout is left for the serializable read.
     let limit = PROBE_TIMEOUT * 4 / 5;
@@ -474,9 +479,9 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
         }
     };
 
-    // Each answer pairs the outcome of the linearizable read with whether the serializable read has succeeded. The store is readable even
-    // if only the linearizable read has an answer. That happens if permission is denied, which counts as an answer for that read alone, or
-    // if that read succeeded only after the token was renewed.
+    // Each answer pairs the outcome of the linearizable read with whether the serializable read has succeeded. Either one makes the store
+    // readable. The linearizable read alone has an answer in two cases: permission is denied, which only that read counts as an answer; or
+    // it has succeeded after the token was renewed.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
     let mut found = Vec::new();
     let mut failures = Vec::new();

@@ -2,8 +2,9 @@
 //!
 //! A call's headers and its message are two frames. The HTTP/2 client writes them in two turns of its task, because the headers are sent
 //! before the message gets its share of the window. Each write costs a system call, a packet and a wake-up of the receiver, which can do
-//! nothing until the second frame arrives. [`CoalescedWrites`] returns `Pending` from the first flush after a write and wakes its task. By
-//! the next poll, all other ready tasks have run, and their frames join the same write, including those of other calls on the connection.
+//! nothing until the second frame arrives. [`CoalescedWrites`] therefore holds small writes in a buffer. The first flush of these *held*
+//! bytes only wakes the task and returns `Pending`. By the next poll, all other ready tasks have run, and their frames join the same write,
+//! including those of other calls on the connection.
 //!
 //! ```text
 //! write HEADERS, flush (pending) ... write DATA, flush  ->  one write of both
@@ -27,7 +28,7 @@ const HELD_BYTES: usize = 32 << 10;
 pub(super) struct CoalescedWrites<S> {
     inner: S,
     held: Vec<u8>,
-    /// How many of the held bytes were written.
+    /// The length of the prefix of `held` that `inner` has already accepted.
     written: usize,
     /// Whether a flush has already returned `Pending` once for the held bytes, so that the next one writes them.
     flushing: bool,
@@ -38,7 +39,7 @@ impl<S: AsyncWrite + Unpin> CoalescedWrites<S> {
         CoalescedWrites { inner, held: Vec::new(), written: 0, flushing: false }
     }
 
-    /// Writes the held bytes.
+    /// Passes all held bytes to `inner`, without flushing it.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(rest @ [_, ..]) = self.held.get(self.written..) {
             let written = ready!(Pin::new(&mut self.inner).poll_write(cx, rest))?;

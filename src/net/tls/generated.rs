@@ -5,8 +5,8 @@
 //! <data-dir>/fixtures/peer/     cert.pem, key.pem    for peers, in both directions
 //! ```
 //!
-//! At startup, an existing key pair is reused unless it has expired. The certificate is self-signed, so only a client that has a copy can
-//! verify it: `etcdctl --cacert cert.pem`.
+//! At startup, an existing key pair is reused if its certificate is readable and currently valid; otherwise it is replaced. The certificate
+//! is self-signed, so only a client that has a copy can verify it: `etcdctl --cacert cert.pem`.
 //!
 //! # Invariants
 //! - The key is written before the certificate, so an interrupted start never leaves a certificate without its key.
@@ -75,6 +75,8 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     Ok(files)
 }
 
+/// Whether the certificate is valid at `now`. A missing or unreadable file gives false. Only a shortage, such as of file descriptors, is an
+/// error, because it says nothing about the file.
 fn is_valid(cert: &Path, now: SystemTime) -> Result<bool> {
     let pem = if_usable(read_up_to(cert, FILE_BYTES_MAX).map_err(|err| Error::io("read", cert, err)))?;
     let der = pem.and_then(|pem| CertificateDer::from_pem_slice(&pem).ok());

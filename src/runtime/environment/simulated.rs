@@ -36,10 +36,13 @@ mod backup_store;
 const START_TIME: Duration = Duration::from_secs(1_767_225_600);
 
 thread_local! {
+    /// The instant at which the simulation began.
     static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
     static COUNTS: RefCell<Arc<Mutex<BTreeMap<&'static str, u64>>>> = RefCell::default();
     static RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };
+    /// The bug that the simulation injects, if any.
     static FAULT: Cell<Option<super::Fault>> = const { Cell::new(None) };
+    /// The process whose task or blocking work is running on this thread.
     static PROCESS: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
 }
 
@@ -99,7 +102,7 @@ pub(crate) fn counts() -> BTreeMap<&'static str, u64> {
     COUNTS.with_borrow(|counts| lock(counts).clone())
 }
 
-/// Follows the state of the backup store as the current simulated [`Process`] sees it; `None` outside such a process.
+/// Subscribes to the faults of the backup store that affect the current simulated [`Process`]; `None` outside such a process.
 fn store_faults() -> Option<watch::Receiver<StoreFault>> {
     PROCESS.with_borrow(|process| Some(process.as_ref()?.store_faults.clone()))
 }
@@ -148,7 +151,7 @@ pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedO
     }))
 }
 
-/// Lets each step of this process's blocking work take up to `work_ms` milliseconds. By default it takes no time.
+/// Delays each of this process's calls of `spawn_work` by a random time of up to `work_ms` milliseconds. The default is no delay.
 pub(crate) fn delay_work(work_ms: u64) {
     if let Some(process) = PROCESS.with_borrow(Clone::clone) {
         process.work_ms.store(work_ms, Ordering::Relaxed);

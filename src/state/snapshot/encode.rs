@@ -1,5 +1,6 @@
 //! Writing a snapshot: a stream of checksummed frames that hold the *items*, which are named values (*metas*) and records of the history.
-//! The [parent module](super) describes the format.
+//! The [parent module](super) describes the format. The caller takes the stream in *chunks* of a fixed size, which are unrelated to the
+//! frames.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -27,7 +28,7 @@ pub struct Encoder {
     header: Header,
     /// Checks the order and the sizes of the items, and counts them for the end frame.
     checker: ItemChecker,
-    /// The payload of the items frame that is not full yet.
+    /// The payload of the current frame of items, which is closed once it reaches `frame_max` bytes.
     frame: Vec<u8>,
     frame_max: usize,
     /// Complete frames that the caller has not taken yet. The buffer holds less than [`CHUNK`] bytes before each item is added, so it never
@@ -35,9 +36,9 @@ pub struct Encoder {
     out: BytesMut,
     /// The sequence number of the next frame.
     sequence: u64,
-    /// The bytes emitted so far.
+    /// The length of the stream so far, without the open `frame` and the trailer.
     size: u64,
-    /// The hash of all bytes so far; `None` for a transfer between members that has zeros in place of the sha256.
+    /// The hash of those bytes. `None` with `Trailer::Zeros`, which only transfers between members use.
     sha: Option<Sha256>,
     /// Set once the snapshot is finished.
     summary: Option<Summary>,

@@ -3,9 +3,9 @@
 //!
 //! The tail is a queue of [`ChangeSet`]s. A change set holds the changes of many whole log entries, up to about
 //! [`HistoryLimits::change_set_bytes`](super::HistoryLimits); the last change set, `active`, is still growing, and the others are *sealed*.
-//! Here, an entry is *committed* once it is fully applied, which is unrelated to Raft's commit. In `active`, the committed changes are
-//! followed by the changes of the entry that is being applied, which must not be written yet. Each batch that is written to disk takes
-//! whole change sets from the front, so that the stored state always ends on a log entry boundary.
+//! Here, a log entry is *committed* once it is fully applied, which is unrelated to Raft's commit. In `active`, the committed changes are
+//! followed by the changes of the entry that is being applied, which must not be written yet. A *batch*, which is one atomic write to the
+//! *backend* (sled), takes whole change sets from the front, so that the stored state always ends on a log entry boundary.
 //!
 //! A compaction removes a record by marking it *dead*. A mark made between two entries belongs to neither entry. It joins the committed
 //! part at once, so that it is written even if no entry follows. A mark made within an entry is committed with that entry, because the
@@ -21,8 +21,8 @@
 //!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
-//! - A change set leaves the queue only after its records are in the block map. A reader checks the tail first and then the map, so it
-//!   always finds the records.
+//! - A change set leaves the queue only after its records are in the *block map*, the history's index of its blocks. A reader checks the
+//!   tail first and then the map, so it always finds the records.
 //! - `dead` holds exactly the revisions in the `dead` lists of the change sets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,7 +45,8 @@ const META_OVERHEAD: usize = 256;
 /// because live pages are scattered among the freed copies.
 const META_PAGE_BYTES: usize = 2 << 10;
 
-/// Tombstones are packed once an entry has this many in a row, or this many bytes of them. Until then they are *loose*.
+/// A run of consecutive tombstones in one log entry is packed into blocks once it reaches either limit: a count, or a size in bytes. Until
+/// then the tombstones are *loose*.
 const PACKED_RUN: usize = if cfg!(any(test, fuzzing)) { 40 } else { 16 * BLOCK_RECORDS_READ };
 const PACKED_RUN_BYTES: usize = 1 << 20;
 
@@ -114,7 +115,7 @@ pub(super) struct ChangeSet {
     pub dead: Vec<DeadRecord>,
     /// Changes of meta values, by name; `None` removes the value. If a name changes several times, only the last change is kept.
     pub metas: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// The argument of the last commit, which identifies the log entry, or `None` if the change set holds only dead records.
+    /// Identifies the last log entry in the change set, as passed to `Tail::commit`. `None` if the change set holds only dead records.
     pub applied: Option<Bytes>,
     /// The highest revision so far, even if its record is in an earlier change set.
     pub last: Revision,
@@ -240,7 +241,8 @@ impl Tail {
         }
     }
 
-    /// Whether the entry that is being applied has made any uncommitted changes.
+    /// Whether the entry that is being applied has changed a record or a meta value yet. Until it has, a dead mark counts as made between
+    /// two entries.
     fn is_open(&self) -> bool {
         !self.open_metas.is_empty() || self.active.records.len() > self.committed_records
     }
@@ -275,7 +277,8 @@ impl Tail {
         self.sealed.len()
     }
 
-    /// Returns the oldest sealed change sets: at most `count`, up to about `max_bytes` in total, and at least one unless none is sealed.
+    /// Returns the oldest sealed change sets, for one batch: at most `count`, up to about `max_bytes` in total, and at least one unless
+    /// none is sealed.
     pub fn first_sealed(&self, count: usize, max_bytes: usize) -> Vec<Arc<ChangeSet>> {
         let mut bytes = 0;
         let within = |set: &&Arc<ChangeSet>| {

@@ -15,7 +15,7 @@ use super::node::NodeFigures;
 use super::peers::Peers;
 use super::text::Page;
 
-/// Declares [`Counters`]. Names omit the `_total` suffix that most counters get.
+/// Declares [`Counters`]. The names omit the suffix `_total`, which `Page::counter` adds.
 macro_rules! counters {
     ($($field:ident = $name:literal, $help:literal;)*) => {
         /// The counters and histograms of one server, updated as events occur.
@@ -215,7 +215,7 @@ pub(crate) struct WriteGauges {
     pub compactions: Histogram,
     pub compaction_steps: Histogram,
     pub auth_revision: u64,
-    /// Why the member has not converted etcd's data directory yet.
+    /// Why the member has not converted etcd's data directory yet; `None` if no conversion is pending.
     pub conversion: Option<&'static str>,
 }
 

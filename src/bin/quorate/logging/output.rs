@@ -41,7 +41,7 @@ struct Shared {
     dropped: DroppedLogLines,
 }
 
-/// The lines that are queued, or being written.
+/// Counts the lines that are queued or being written. The lines themselves are in the channel of `tracing-appender`.
 struct Queue {
     lines: usize,
     bytes: usize,
@@ -137,8 +137,8 @@ impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let is_written = self.write_line(line).is_ok();
 
-        // `report` logs a line itself, so call it only if the queue has room, and without the lock. The current line is subtracted
-        // afterwards, so that a flush waits for the report too.
+        // `report` logs a line itself, so call it only if the queue is at most half full, and without the lock. The current line is
+        // subtracted afterwards, so that a flush waits for the report too.
         let mut queue = self.shared.queue();
         let has_room = queue.lines <= QUEUED_LINES_MAX / 2 && queue.bytes - line.len() <= QUEUED_BYTES_MAX / 2;
         if !is_written {

@@ -17,9 +17,9 @@ pub(crate) enum Mandate {
     /// No backup restricts the bootstrap.
     #[default]
     Any,
-    /// No proposal. The node waits: for the backup store, or until it has staged the cluster that it is to restore.
+    /// No proposal. The node waits: for the backup store, or until it has prepared the data of the cluster that it is to restore.
     None,
-    /// Only the proposals of this other node, which restores the cluster.
+    /// Only the proposals of the given node, the *builder*: another node, which restores the cluster.
     Support(NodeId),
     /// Only this node's own proposal of the cluster that it has restored from a backup.
     Propose(Decision),
@@ -83,8 +83,8 @@ impl PaxosNode {
         self.clusters.is_empty() && !self.is_forbidden()
     }
 
-    /// Whether this node can propose a cluster with itself as the only server. It must have found its own entry, and be eligible. A fixed
-    /// list must not point to it twice (`is_twice`), because the node may not propose then.
+    /// Whether this node can propose a cluster with itself as the only server. It must have found its own entry, and be eligible. It also
+    /// must not be listed twice (`is_twice`), unless the list is *open*: its entries are DNS records, and change over time.
     pub(crate) fn may_be_sole_founder(&self) -> bool {
         self.own.is_some_and(|own| self.is_eligible(own)) && !self.is_twice()
     }
@@ -114,6 +114,7 @@ impl PaxosNode {
             }
     }
 
+    /// Whether this node may join a cluster: the node is not restricted to another cluster, and this one is not known to be read-only.
     pub(super) fn may_join(&self, cluster: u128) -> bool {
         self.policy.only.is_none_or(|only| only == cluster) && !self.policy.read_only.values().any(|other| *other == cluster)
     }
@@ -137,7 +138,7 @@ impl PaxosNode {
         self.policy.placements.insert(at, placement);
     }
 
-    /// Whether the node at an entry may become a server. A node that has reported no placement may.
+    /// Whether the node at an entry may become a server. True if the node has reported no placement.
     pub(crate) fn is_eligible(&self, at: usize) -> bool {
         self.policy.placements.get(&at).is_none_or(|placement| placement.is_eligible)
     }

@@ -1,5 +1,5 @@
-//! A hash table of a replica's current pairs, for fast single-key reads. A read through the index and the history causes about three times
-//! as many CPU cache misses.
+//! A hash table of current key-value pairs, for fast single-key reads of a [replica](super), the in-memory store behind a mirror. A read
+//! through the index and the history causes about three times as many CPU cache misses.
 //!
 //! # Invariants
 //! - Every pair in the table is up to date. A key that is not in the table may still exist in the store.
@@ -39,7 +39,8 @@ struct Pair {
 }
 
 impl CurrentPairs {
-    /// Sets the limit on the table's memory. A table that exceeds it is emptied, and fills again with the pairs that change.
+    /// Sets the limit on the table's memory. A table that exceeds it is emptied, and fills again with the pairs that change. The limit
+    /// starts at 0, so a new table accepts nothing until this is called.
     pub fn set_limit(&mut self, bytes_max: usize) {
         if self.bytes > bytes_max {
             *self = CurrentPairs::default();
@@ -64,7 +65,7 @@ impl CurrentPairs {
     pub fn insert(&mut self, kv: &KeyValue) {
         let &KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = kv;
         let len = key.len() + value.len();
-        // Leave a margin, so that a small change of the limit does not empty the table.
+        // Fill only three quarters of the limit, so that a small change of the limit does not empty the table.
         let has_room = self.pairs.len() < PAIRS_MAX && self.bytes + len + PAIR_OVERHEAD_BYTES <= self.bytes_max / 4 * 3;
         if has_room && len <= PAIR_BYTES_MAX {
             self.bytes += len + PAIR_OVERHEAD_BYTES;

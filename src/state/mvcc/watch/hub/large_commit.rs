@@ -1,10 +1,11 @@
 //! Publishes a commit with many events, or for many watches, in steps, so that watches can be created and canceled meanwhile.
 //!
-//! First the events are collected for each *group*, which is the watches with the same range and filters. Then they are queued for each
-//! watch. If a group's events exceed a limit, its watches fall *behind*, and read the revision from the history instead.
+//! First the events are collected for each *group*, which is the watches with the same range and filters. Then they are added, for each
+//! watch, to the queue of its stream. If a group's events exceed a limit, its watches fall *behind*, and read the revision from the history
+//! instead.
 //!
 //! The revision counts as published from the first step on. A watch that is created or catches up afterwards therefore either starts after
-//! that revision, or reads it from the history. In both cases the queue ignores the events that are collected here for that watch.
+//! that revision, or reads it from the history. In both cases its queue ignores the events that are collected here for that watch.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -17,8 +18,9 @@ use crate::state::mvcc::watch::events::{BATCH_OVERHEAD, EVENT_BYTES};
 use crate::state::mvcc::{Committed, Event, STEP_KEYS, Store};
 use crate::util::sync::lock;
 
-/// The unit of work is a *visit*: adding one event to the groups of one range. Looking up an event's key costs `VISITS_PER_KEY` visits. The
-/// first match of a group costs the same, plus one visit for each of the group's watches. A step ends after `STEP_VISITS`.
+/// Work is measured in *visits*. Adding one event to the groups of one watched key or range costs one visit. Looking up an event's key
+/// costs `VISITS_PER_KEY` visits. The first match of a group costs the same, plus one visit for each of the group's watches. A step ends
+/// after `STEP_VISITS`.
 const VISITS_PER_KEY: usize = 32;
 const STEP_VISITS: usize = STEP_KEYS * VISITS_PER_KEY;
 
@@ -28,6 +30,7 @@ const BATCH_EVENTS_MAX: usize = 64 * STEP_KEYS;
 
 /// The events of all steps so far that match a group.
 struct Collected {
+    /// The id and the queue of each watch that the group had at its first match.
     watches: Vec<(i64, Arc<EventQueue>)>,
     /// `None` once the events exceed a limit, so that the watches have to read them from the history.
     events: Option<Vec<Event>>,
@@ -35,8 +38,8 @@ struct Collected {
     cost: usize,
 }
 
-/// Collects the events of a commit by the groups that they match. As for a commit that is published at once, the bytes are limited for each
-/// group and in total.
+/// Collects the events of a commit by the groups that they match. The bytes are limited for each group and in total, as in
+/// `WatchHub::publish`.
 struct Collector {
     revision: i64,
     groups: Vec<Collected>,
@@ -112,6 +115,7 @@ impl WatchHub {
         self.enforce_memory_limit();
     }
 
+    /// Collects the commit's events for each group that they match. The registry is unlocked during each pause.
     fn collect(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) -> Vec<Collected> {
         let group_bytes = self.limits.queue_bytes;
         // The total is limited to `COMMIT_QUEUES` full queues, and to half of the memory pool for events; the other half is left for their
@@ -127,11 +131,12 @@ impl WatchHub {
             let event = &event;
             collector.work += VISITS_PER_KEY;
             if let Some(groups) = registry.keys.get(&event.key) {
+                // The loop below checks whether this has filled the step.
                 collector.add(event, groups);
             }
 
             // Visit the watched ranges that contain the key. Even one event may match too many ranges for a step, so the search stops when
-            // the step is full, and resumes at `position`. That is `None` once the search is complete.
+            // the step is full, and resumes at `position`. `position` is `None` once the search is complete.
             let mut position = None;
             loop {
                 position = registry.spans.stab_while(&event.key, position.as_ref(), |groups| collector.add(event, groups));
@@ -149,6 +154,7 @@ impl WatchHub {
         collector.groups
     }
 
+    /// Queues each group's events for its watches, or marks the watches as behind if the events have exceeded a limit.
     fn deliver_in_steps(&self, committed: &Committed, groups: Vec<Collected>, pause: &dyn Fn()) {
         let revision = committed.revision;
         let shared = (committed.events.len() == 1).then(|| Batch::new(revision, committed.events.clone()));
