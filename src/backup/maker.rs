@@ -4,8 +4,8 @@
 //! case the result is then recorded in the metrics and in the store.
 //!
 //! If several processes share a store, only one of them makes the scheduled backups. That process, normally the leader, is
-//! [*on duty*](BackupMaker::is_on_duty). Before each scheduled backup, it looks in the store for a *successor*: a cluster that a restore or a
-//! recovery has created to replace this cluster. If the successor has writes, this cluster is *fenced*: it stops its own writes, and must
+//! [*on duty*](BackupMaker::is_on_duty). Before each scheduled backup, it looks in the store for a *successor*: a cluster that a restore or
+//! a recovery has created to replace this cluster. If the successor has writes, this cluster is *fenced*: it stops its own writes, and must
 //! not write to the store.
 //!
 //! A *regular* backup is a scheduled or on-demand one. The other kind is a *base*, which continuous backups make as the start of their log.
