@@ -8,7 +8,7 @@
 //! | `limits` | resource limits of connections |
 //! | `grpc/` | dispatch from HTTP/2 streams to handlers, and back |
 //! | `kv`, `lease`, `watch`, `cluster`, `maintenance`, `downgrade`, `auth`, `health` | etcd's services |
-//! | `diagnostics`, `request_keys` | the service behind `quorate usage` and `quorate top`; the keys by which a request is reported |
+//! | `diagnostics`, `request_keys` | the service behind `quorate usage` and `quorate top`; a request's key range, for reports |
 //! | `fields` | the cost of decoding a request, estimated from its encoded form |
 //! | `intercept` | the hooks that inject faults in tests, and refuse the writes of read-only callers |
 //! | `methods` | the table of methods: which are reads, and which may be repeated |
@@ -85,11 +85,11 @@ impl PipeServer {
 pub(crate) struct Api {
     pub member: Arc<Member>,
     pub info: Arc<Info>,
-    /// Closes the streams when the server stops.
+    /// Cancelled when the server stops, which ends the streaming calls.
     pub stop: tokio_util::sync::CancellationToken,
     /// Limits concurrent client snapshots.
     pub snapshots: Arc<tokio::sync::Semaphore>,
-    /// Injects faults into calls. Set only on a test server.
+    /// Injects faults into calls. Set only on the test server and on test nodes.
     pub interceptor: Option<Arc<dyn intercept::Interceptor>>,
 }
 

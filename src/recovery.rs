@@ -4,10 +4,10 @@
 //! bootstrap.
 //!
 //! A *successor* is a new cluster that *claims* an earlier one: it is meant to replace that cluster, and to take over its servers. A
-//! successor is made by a recovery, by a *self-restore* (servers without data restore their cluster from the backup store by themselves),
-//! by a restore with `--rejoin`, or by a *rollback* (a restore over the cluster's own data directories). Any other restore makes a *copy*,
-//! which claims nothing. The successor's timeline records where it [forked](crate::raft::timeline::forks), and which later writes an
-//! operator has agreed to lose.
+//! successor is made by a *recovery* (an operator's `recover` command), by a *self-restore* (servers without data restore their cluster
+//! from the backup store by themselves), by a restore with `--rejoin`, or by a *rollback* (a restore over the cluster's own data
+//! directories). Any other restore makes a *copy*, which claims nothing. The successor's timeline records where it
+//! [forked](crate::raft::timeline::forks), and which later writes an operator has agreed to lose.
 //!
 //! The old servers may return at any time, or may never have stopped. There are two ways to a decision:
 //!
@@ -34,18 +34,19 @@
 //! | [`arbiter`] | connects the three modules above to a server, its disk and the backup store |
 //! | [`sources`] | a node's answer to a survey |
 //! | [`plan`] | the sides, and the choice among them; pure |
-//! | [`driver`], [`stall`] | the operator's command: checks the plan again, gives the order, and follows it |
+//! | [`driver`], [`stall`] | the operator's command: checks the plan again, sends the order to the chosen node, and tracks its progress |
 //! | [`rebuild`] | the chosen node's work |
 //! | [`confirm`] | checks in the backup store that the replaced clusters have stopped |
 //! | [`report`] | the plan, as the operator sees it |
 //! | [`server_dir`] | reads and saves the data of a server that does not run |
 //!
 //! # Invariants
-//! The simulation checks each invariant under the name given here, and `exploration` checks them for every ordering of a few events.
+//! The simulation checks each invariant under the name given here, and the test module `exploration` checks them for every ordering of a
+//! few events.
 //! - *No silent loss:* suppose that a running node or the backup store has an acknowledged write, and the serving cluster lacks it. Then
 //!   either an operator has accepted the loss, or health reports the loss.
 //! - *No unasked rollback:* a cluster that has kept serving gives up a write only if an operator chooses the other side.
-//! - *No flip:* after two sides have met, at most one takes writes, and no restart or election changes which.
+//! - *No flip:* after two sides have met, at most one takes writes, and no restart or election lets the other side take over.
 //! - *A way out:* once the faults end, the cluster serves, or its status names a command that makes it serve.
 //! - *Saved means restorable:* a revision that health reports as saved can be restored from the backup store.
 //! - *No bystander effect:* another deployment's cluster or a restored copy of this one causes at most a warning, whether it is running or
@@ -56,9 +57,9 @@
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.
-//! - The *lost suffix* is the last writes before a disaster, whose loss an operator has accepted. Old servers may take further writes after
-//!   a recovery, and then restart. Writes carry no timestamps, so the writes from before the restart may be mistaken for the lost suffix.
-//!   They are then set aside and reported.
+//! - The *lost suffix* is the last writes before a disaster, whose loss an operator has accepted. Suppose that old servers take further
+//!   writes after a recovery, and then restart. Writes carry no timestamps, so after the restart those further writes may be mistaken for
+//!   the lost suffix. They are then set aside and reported.
 //! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;

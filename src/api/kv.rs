@@ -4,8 +4,8 @@
 //! A range is served in two steps:
 //!
 //! 1. The member finds the keys, and returns a [`RangeAnswer`] with one *hit* for each key. A hit may hold its key-value *pair*; otherwise
-//!    the pair is still on disk. If even the list of hits would be too long, the member only counts the keys, and a *walk* finds them again
-//!    during step 2.
+//!    the pair is still on disk. The result is `held` if all its pairs are in memory. If even the list of hits would be too long, the
+//!    member only counts the keys, and a *walk* finds them again during step 2.
 //! 2. The pairs are fetched and sent chunk by chunk, as the client consumes them. Until the last pair is fetched, the range's revision is
 //!    *pinned*, that is, protected from compaction. A large range is sent in chunks even if it is all in memory, so that other responses on
 //!    the connection can interleave.
@@ -62,8 +62,8 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
         return answer.collect();
     }
 
-    // Some pairs are still on disk (`held` means that all are in memory). `long_reads` runs the closure in short steps. `allowance.charge`
-    // fails when a step has done its share of work; the closure is then called again, and continues with the remaining hits.
+    // Some pairs are still on disk. `long_reads` runs the closure in short steps. `allowance.charge` fails when a step has done its share
+    // of work; the closure is then called again, and continues with the remaining hits.
     let mut hits = std::mem::take(&mut answer.result.hits).into_iter();
     let mut kvs = Vec::with_capacity(hits.len());
     let pin = answer.pin.take();
@@ -156,7 +156,7 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
     }
 
     let mut answer = read(&member, &mut call, &request).await?;
-    // If all pairs are in memory (`held`) and fit into one chunk, send an ordinary message. Any other response is streamed.
+    // If all pairs are in memory and fit into one chunk, send an ordinary message. Any other response is streamed.
     if answer.result.held {
         if answer.pair_bytes() <= answer.chunk_bytes {
             return answer.collect().map(MaybeStreamed::Message);
@@ -220,9 +220,9 @@ pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, reques
     Ok(chunks(member, answer, walk, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
-/// Reads the pairs of an answer, or of its walk, in chunks. A chunk ends at `keys` keys, or at `bytes` bytes but no more than the answer's
-/// `chunk_bytes`; `keys` doubles after each chunk. The last chunk also carries the header, `more` and the count. `convert` runs on the
-/// reading thread, so that its copying does not block connections.
+/// Reads the pairs of an answer, or of its walk, in chunks. A chunk ends once it has `keys` keys, or has reached `bytes` or the answer's
+/// `chunk_bytes`, whichever is smaller. `keys` doubles after each chunk. The last chunk also carries the header, `more` and the count.
+/// `convert` runs on the thread that reads the chunk, so for a chunk from disk its copying does not block connections.
 fn chunks<T: Send + 'static>(
     member: Arc<Member>,
     answer: RangeAnswer,
@@ -245,7 +245,8 @@ fn chunks<T: Send + 'static>(
         let read_chunk = move || {
             let mut kvs = Vec::new();
             let mut read_bytes = 0;
-            // A chunk that begins in memory is read on the connection's thread, so it ends before the first pair that is on disk.
+            // Unless `on_disk` is set, this runs on the connection's thread, which must not block. So the chunk then ends before the first
+            // pair that is on disk.
             while kvs.len() < keys
                 && read_bytes < bytes
                 && let Some(hit) = hits.next_if(|hit| on_disk || hit.kv.is_some())
@@ -272,7 +273,7 @@ fn chunks<T: Send + 'static>(
     })
 }
 
-/// Returns the error for a request that sorts or filters, which RangeStream does not support, as in etcd. An ascending sort by key is
+/// Returns the error text for a request that sorts or filters, which RangeStream does not support, as in etcd. An ascending sort by key is
 /// accepted, because that is the natural order. A sort target without an order is accepted too, although it does sort.
 fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
     let by_key = request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32;

@@ -1,4 +1,4 @@
-//! The Lease service.
+//! The Lease service. Every call first runs `check_known`: if authentication is enabled, the caller must be authenticated, as any user.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,8 +25,7 @@ const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LISTED_BYTES: usize = 48;
 
 impl Api {
-    /// Grants a lease. Like every call of this service, it first runs `check_known`: if authentication is enabled, the caller must be
-    /// authenticated, as any user.
+    /// Grants a lease. Any authenticated user may do so.
     pub async fn lease_grant(&self, caller: &Caller, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         self.check_known(caller)?;
         self.member.lease_grant(request).await
@@ -44,8 +43,8 @@ impl Api {
             self.check_known(caller)?;
             self.member.auth().check_lease_write(caller, id, &lock(&self.member.machine.lessor))?;
         }
-        // Take the header's revision before the renewal. If the renewal finds the lease alive, the lease had therefore not expired at that
-        // revision, and the client can rely on the lease from that revision on.
+        // Take the header's revision before the renewal. A lease that the renewal finds alive was then also alive at that revision, so the
+        // client can rely on the lease from that revision on.
         let header = Some(self.member.header_now());
         let ttl = self.member.leases.renew(id).await?;
         Ok(LeaseKeepAliveResponse { header, id, ttl })
@@ -85,7 +84,7 @@ impl Api {
             self.member.pause(MOVING_KEYS_POLL_INTERVAL).await?;
         };
         let header = Some(self.member.header_now());
-        // If only one of the two lookups above found the lease, it was granted or revoked between them.
+        // Report the lease as unknown (TTL -1) unless both lookups found it. If only one did, it was granted or revoked between them.
         Ok(match found {
             Some(found) if remaining >= 0 => {
                 LeaseTimeToLiveResponse { header, id: request.id, ttl: remaining, granted_ttl: found.granted, keys: found.keys }
@@ -123,7 +122,7 @@ impl Api {
         let is_admin = self.check_admin(caller).is_ok();
 
         // Collect the leases in steps, and release the lock between them; `next` is the id at which the next step begins. Iterate in the
-        // order of ids rather than of expiry times, because a renewal between two steps would change the latter.
+        // order of ids rather than of expiry times, because a renewal between two steps would change an expiry time.
         let mut expiries = Vec::new();
         let mut next = Some(i64::MIN);
         while let Some(first) = next {

@@ -6,33 +6,35 @@
 //! The state (keys and leases) is subtracted from the pool first. Clients use the rest in two ways:
 //!
 //! - *Standing* memory is held for as long as the client likes, so waiting for it is pointless: when it runs short, new work is
-//!   [refused](ClientMemory::try_charge). All standing parts count in one sum, but each is refused at a different level of that sum.
-//!   Watches are refused first and short calls last, so short calls still work when watches have taken all that they may.
+//!   [refused](ClientMemory::try_charge). All standing parts count in one sum, but each part has its own threshold for that sum, beyond
+//!   which it is refused. Watches are refused first and short calls last, so short calls still work when watches have taken all that they
+//!   may.
 //! - *Buffers* are freed as work completes, so large work [waits](Ticket) for them in a [fair queue](queue) before it begins. Standing
 //!   memory and an allowance for busy connections are subtracted first, and the buffers get half of the remainder. They get only half
 //!   because their data is copied on its way, and because the allocator keeps each thread's peak.
 //!
-//! Each buffer, such as uploads or reads, is one part. Data may move from one buffer to another: a read turns into a response, for example.
-//! So a limit applies not to one buffer, but to its [*kind*](Buffer::kind): the buffer together with those that its data moves on to. Kinds
-//! overlap: the results of writes also turn into responses, so unread responses count towards both reads and results.
+//! A *buffer* here is not one allocation, but a part of the pool, such as all uploads or all reads. Data may move from one buffer to
+//! another: a read turns into a response, for example. So a limit applies not to one buffer, but to its [*kind*](Buffer::kind): the buffer
+//! together with those that its data moves on to. Kinds overlap: the results of writes also turn into responses, so unread responses count
+//! towards both reads and results.
 //!
 //! Work waits only for the [`Queued`] buffers; the others hold the output of admitted work, such as responses. A [`Charge`] counts memory
 //! in a part until it is dropped, and an [`Account`] sums the charges of one connection.
 //!
 //! ```text
 //! pool 164 MiB, state 14, watches 10: buffers get (164 - 14 - 10) / 2 = 70
-//! six lists a..f of 20 MiB each: a b c d run, since each found less than 70 in use; e and f wait
+//! six lists a..f of 20 MiB each: a to d run, since less than 70 was in use when each arrived; e and f wait
 //! a get of 20 kB           runs at once: it is small
 //! a put of 1 MB            runs at once: uploads always have a quarter of the 70
-//! list a has been sent     e runs
+//! list a has been sent     e runs, since only 60 is in use
 //! ```
 //!
 //! # Invariants
 //! - Each kind of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
 //!   writes that wait for a quorum cannot starve reads, and the slow reader of a huge result cannot starve gets.
-//! - Work of any size is admitted while its kind is below that limit. So a kind exceeds its limit by at most one piece of work, plus a
-//!   [reserve](MODEST_BYTES) for work of modest size. Even work that is larger than the pool runs, unless it would exceed the [`ceiling`],
-//!   at which the process would be killed.
+//! - Work of any size is admitted while its kind uses less than this share, which is the kind's *limit*. So a kind exceeds its limit by at
+//!   most one piece of work, plus a [reserve](MODEST_BYTES) for work of modest size. Even work that is larger than the pool runs, unless it
+//!   would exceed the [`ceiling`], at which the process would be killed.
 //! - A call takes its buffers in a fixed order: first for its upload, then for its read or the result of its write, and last for the
 //!   conversion to JSON. It never waits for a kind that it holds, or for an earlier kind, so waiting cannot deadlock. The transport closes
 //!   connections that hold buffers and make no progress.
@@ -78,7 +80,8 @@ const MODEST_BYTES: usize = 256 << 10;
 /// The upper bound on the limit of each kind of buffer, however large the pool is.
 const BUFFER_BYTES_MAX: usize = 512 << 20;
 
-/// Memory counts as low once the state has reached this [fraction](Ceiling::fill) of its *bound*, the most that the ceiling lets it take.
+/// Memory counts as low once the state has reached this [fraction](Ceiling::fill) of its *bound*, the most that the [`ceiling`] lets the
+/// state take.
 const LOW_FILL: f64 = 0.8;
 
 /// Maximum memory for the large headers of one connection or call.
@@ -100,7 +103,7 @@ pub(crate) struct ClientMemory {
     pub pressure: Pressure,
 }
 
-/// The work that waits for one part.
+/// The waiting line of one [`Queued`] buffer. Each waiter is an account, and a channel on which it receives its charge.
 #[derive(Debug, Default)]
 struct Line {
     queue: Mutex<FairQueue<(Account, oneshot::Sender<Charge>)>>,
@@ -153,7 +156,7 @@ impl ClientMemory {
 
     /// How many more bytes a standing part may take.
     pub fn room(&self, part: Standing) -> usize {
-        // Each part is refused once all standing memory reaches its level, in sixteenths of the clients' share, or once the part itself
+        // Each part is refused once all standing memory reaches its threshold, in sixteenths of the clients' share, or once the part itself
         // reaches its maximum.
         let (sixteenths, bytes_max) = match part {
             // `Idle` is for watches and for calls that may wait for days, such as Lock; `Keys` is for their keys and requests.

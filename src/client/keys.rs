@@ -1,6 +1,7 @@
-//! Calls for a borrowed key or prefix.
+//! The handles [`Key`] and [`Prefix`], for calls with a borrowed key or prefix.
 //!
-//! The methods of [`Client`] take `impl Into<Bytes>`, which avoids copying the bytes but excludes borrowed strings.
+//! The methods of [`Client`] take `impl Into<Bytes>`, which avoids copying the bytes but excludes borrowed strings. The handles accept
+//! borrowed arguments, and copy them.
 
 use bytes::Bytes;
 
@@ -17,7 +18,8 @@ pub struct Key<'a> {
     key: Bytes,
 }
 
-/// A handle for the keys with a prefix. Created by [`Client::prefix`]. Its methods fail like the client's methods of the same name.
+/// A handle for the keys with a prefix. Created by [`Client::prefix`]. Its methods fail like the client's methods of the same name, and
+/// `count` like [`Client::range`].
 #[derive(Clone, Debug)]
 pub struct Prefix<'a> {
     client: &'a Client,
@@ -48,7 +50,7 @@ impl Key<'_> {
         self.put_with_lease(value, 0).await
     }
 
-    /// As [`Client::put`]. The key is deleted when the lease expires.
+    /// As [`Client::put`]. The key is deleted when the lease expires; a `lease` of 0 means no lease.
     pub async fn put_with_lease(self, value: impl AsRef<[u8]>, lease: i64) -> Result<PutResponse> {
         self.client.put_with(PutRequest { key: self.key, value: copied(value), lease, ..PutRequest::default() }).await
     }

@@ -8,10 +8,12 @@
 //!
 //! | message | contains | its receiver |
 //! |---|---|---|
-//! | request | the sender's address, report and view | notes the sender, or joins the sender's cluster if unbound |
-//! | response | the same, and if needed a server's record and a certificate | notes the sender, and merges the record |
+//! | request | the sender's address, report and view | stores these, or joins the sender's cluster if unbound |
+//! | response | the same, and if needed a server's record and a certificate | stores these, and merges the record |
 //!
-//! The [prober](crate::embed::probe::nodes) sends the requests, and the [peer port](super::peer_port) serves them.
+//! The [prober](crate::embed::probe::nodes) sends the requests, and the [peer port](super::peer_port) serves them. Both messages are a
+//! `Present` with an `Extension`, which carries the report and the other optional parts. A response may make this node *depart*, that is,
+//! end its current role.
 //!
 //! A *run* is one start of a node. If a node's directory is copied, two runs have the node's id at the same time. They are *twins*, and the
 //! one that keeps the id is the *holder*.
@@ -113,12 +115,12 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
     }
 
-    // This node's server has failed because its data was rolled back or lost. The responder's leader proves that a quorum runs without it,
-    // so the node can give up that data.
+    // This node's server has failed because its data was rolled back or lost. The responder's leader proves that a quorum runs without this
+    // server, so the node can give up that data.
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
-    // A server whose member was removed becomes a client, by departing as `Replaced`. That departure may delete its data. It is therefore
+    // A server whose member was removed becomes a client, by departing as `Replaced`. That departure may delete the server's data, so it is
     // skipped if the responder's view shows that the data is outdated. Such a server departs as `Outdated` instead.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
@@ -149,9 +151,9 @@ pub(super) async fn observe(
 ) -> Sender {
     // `ours` is this node's view. An unbound node has none.
     let Some(ours) = node.known() else {
-        // Do not join a restored cluster that will never serve; `abandoned` then gives the reason. Do not join a cluster that has
-        // discovered an older one either, because it is read-only. A report names an older cluster in `older_clusters` if that cluster has
-        // a quorum, and otherwise in `claims`.
+        // Do not join a restored cluster that will never serve; `abandoned` then gives the reason. Nor join a cluster that is read-only
+        // because it has discovered an older one. A report lists that older cluster in `older_clusters` if it has a quorum, and otherwise
+        // in `claims`, which is unrelated to a successor's claims.
         let is_abandoned = report.and_then(|report| report.profile.as_ref()).is_some_and(|profile| !profile.abandoned.is_empty());
         let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
         if is_writable
@@ -207,7 +209,7 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
 
     // If the cluster has a sole server, only that server can change the cluster. So a newer view that lists this sole server at another
     // address, `url`, comes from a copy of its directory that has added servers of its own, and is ignored. The exception is a server that
-    // has itself just moved, so that its own view has an old address too. It goes on if no twin answers at `url`.
+    // has itself just moved, so that its own view has an old address too. Such a server ignores the view only if a twin answers at `url`.
     if is_sole && let Some(url) = previous_url(None, view, own.who) {
         let has_moved = previous_url(None, ours, own.who).is_some();
         if !has_moved || twin_at(node, url, own).await.is_some() {

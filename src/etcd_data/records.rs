@@ -1,19 +1,21 @@
-//! The messages in etcd's WAL and `.snap` files. etcd encodes their scalar fields even if they are zero, hence `required`.
+//! The messages in etcd's WAL and `.snap` files. etcd encodes their scalar fields even if they are zero. Marking a field as `required`
+//! makes prost do the same.
 
 use bytes::Bytes;
 use prost::Message;
 
-/// The kinds of records.
+/// The values of [`Record::kind`].
 pub(super) const METADATA: i64 = 1;
 pub(super) const ENTRY: i64 = 2;
 pub(super) const HARD_STATE: i64 = 3;
 pub(super) const CHECKSUM: i64 = 4;
 pub(super) const SNAPSHOT: i64 = 5;
 
-/// The kinds of entries that etcd writes.
+/// The values of [`Entry::kind`] that etcd writes.
 pub(super) const COMMAND: i32 = 0;
 pub(super) const CONF_CHANGE: i32 = 1;
 
+/// A record of the WAL. `kind` says which message `data` holds, such as an [`Entry`] or a [`HardState`].
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Record {
     #[prost(int64, required, tag = "1")]

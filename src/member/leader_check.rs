@@ -1,7 +1,8 @@
 //! Confirms with a quorum that this member still leads, for linearizable reads. No clock is trusted.
 //!
-//! The members that vote for a newer leader move to a later term. Suppose that a quorum is still in this leader's term after a read has
-//! begun. Then no newer leader was elected before the read. Any message that shows a member's term counts as confirmation:
+//! A newer leader needs the votes of a quorum, and each of those voters moves to a later term. So if a quorum is still in this leader's
+//! term after a read has begun, no newer leader was elected before the read. Any message that shows a member to be in this term counts as
+//! that member's confirmation:
 //!
 //! ```text
 //! read at the leader a:    a --heartbeat--> b                 a and b are a quorum of three
@@ -47,7 +48,7 @@ pub(super) struct LeaderCheck {
     fastest: Mutex<Option<Fastest>>,
 }
 
-/// The result of the last check that asked all voters.
+/// The *ranking* of the voters by speed, from the last check that went on to ask all voters.
 #[derive(Clone)]
 struct Fastest {
     /// The members that completed the quorum, in the order of their replies.
@@ -103,7 +104,8 @@ impl LeaderCheck {
         }
     }
 
-    /// Asks voters until they form a quorum with the `confirmed` members. Returns `false` if that fails.
+    /// Asks voters until they form a quorum with the `confirmed` members. Returns `false` if too many calls fail, or as soon as one voter
+    /// rejects this leader.
     async fn ask_quorum(&self, vote: Vote, membership: &Membership, mut confirmed: BTreeSet<u64>) -> bool {
         let voter_sets = membership.get_joint_config();
         if is_quorum(&confirmed, voter_sets) {

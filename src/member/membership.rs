@@ -1,23 +1,24 @@
 //! Cluster membership: the [member list](directory) and changes to it.
 //!
 //! Any member accepts a change from a client and forwards it to the leader, which validates it as etcd does and appends it as one log
-//! entry. A change affects one member or one group of servers, and starts only after the previous change is committed. *Servers* are the
-//! members of the embedded mode, and `Enlist` is the request that adds them. Each request has this effect in Raft:
+//! entry. A change affects one member or one group of servers, and starts only after the previous change is committed. In the embedded
+//! mode, members are called *servers*, and are added by the request `Enlist`. Each request has this effect in Raft:
 //!
 //! ```text
 //! add d as a learner              d is a learner
 //! promote the learner d           d is a voter; refused unless d has the log
-//! add d to 2 or 4 voters          d is a voter at once, because the quorum stays the same
-//! add d to 1 or 3 voters          d is a learner, and is promoted automatically, at the latest once it has the log; clients see a voter
+//! add a voter d to 2 or 4 voters  d is a voter at once, because the quorum stays the same
+//! add a voter d to 1 or 3 voters  clients see a voter, but d is a learner until it is promoted, at the latest once it has the log
 //! remove d                        d is removed, and its id is never reused; d finishes its calls first: see `departure`
 //! add the servers d and e         both are learners, and are promoted automatically in one change: see `promotion`
 //! ```
 //!
 //! # Invariants
 //! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. While it waits for its
-//!   promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
+//!   automatic promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
 //! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions:
-//!   - After a removal, a pending member may no longer raise the quorum: for example, three voters need the same quorum as two. The member
+//!   - A removal can have the effect that a pending member would no longer raise the quorum: for example, three voters need the same quorum
+//!   as two. The member
 //!     is then promoted without further waiting, but that takes one more commit after the removal.
 //!   - If two pending members are running, both are normally promoted before they have the log. But while a voter is down, they wait until
 //!     one of them has the log.
@@ -135,8 +136,8 @@ impl ClusterMembership {
     pub async fn remove_dead(&self, id: u64) -> Result<()> {
         let term = self.ctx.leadership.term();
         let leads = || self.ctx.leadership.is_leader() && self.ctx.leadership.term() == term;
-        // Wait for as many election timeouts as if a dead server were being replaced. The `Enlist` only selects that duration, and is not
-        // executed.
+        // Give the member as long to make contact as a server gets before it is replaced as dead. The `Enlist` only selects that duration,
+        // and is not executed.
         let still_leads = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
 
         // `recent` means that this leader has heard from the member within an election timeout.
@@ -242,7 +243,8 @@ impl ClusterMembership {
                     }
                     return Ok(id);
                 }
-                // `Refused` here is a failed check, as the text of an `ApplyError`. Unlike `Sent::Refused`, it is final.
+                // `Outcome::Refused` is a failed check, as the text of an `ApplyError`, and is final. `Sent::Refused` above only means that
+                // the request was not executed, so it became `NotLeader`, which is retried.
                 Some(Outcome::Refused(text)) => return Err(refusal(&text).into()),
                 Some(Outcome::Ineligible(Ineligible { reason, what })) => return Err(Error::Ineligible { reason, what }),
                 Some(Outcome::NotLeader(_)) => {
@@ -321,7 +323,7 @@ impl ClusterMembership {
             if !leads() {
                 return Ok(Sent::Refused);
             }
-            // There is no view while the previous change is in progress, so wait for that.
+            // There is no view while the previous change is in progress, so wait for that change to end.
             let Some(view) = view else {
                 self.ctx.pause(LEADER_RETRY).await?;
                 continue;
@@ -332,7 +334,7 @@ impl ClusterMembership {
                 _ => self.unused_id(&view),
             };
             let (id, plan) = match view.plan(change, &mut new_id, self.ctx.options.strict_reconfig) {
-                // A learner that has just started may have caught up before this leader knows it.
+                // A learner that has just started may have caught up without this leader knowing it yet, so wait briefly.
                 Err(Error::Apply(ApplyError::LearnerNotReady)) if began.elapsed() < LEARNER_WAIT => {
                     self.ctx.pause(LEADER_RETRY).await?;
                     continue;

@@ -5,15 +5,17 @@
 //! timeline, whose `parent` is a point on the current one.
 //!
 //! A timeline also describes all its earlier timelines, in two lists:
-//! - `predecessors` has one point for each earlier timeline: the last point that the present timeline contains or replaces.
+//! - `predecessors` has one point for each earlier timeline: the last point of it that the present timeline contains, or was chosen to
+//!   replace.
 //! - `forks` has one [`Fork`] for each: where the present timeline has left the earlier one, and whether it takes that one's place.
 //!
 //! To name the timeline, a member catches up with the log, asks its peers for their timelines, merges their lists into its own, and
-//! proposes the result with an id.
+//! proposes the result with an id. The proposal is postponed if a peer runs a release without timelines.
 //!
 //! # Invariants
 //! - A backup never fails because the timeline has no id: a backup may be needed most when the cluster cannot commit an id.
-//! - No id is proposed while a member is seen to run an earlier release, which would ignore the command. A silent member is not waited for.
+//! - No id is proposed while a responding member runs such a release, because that member would ignore the command. A silent member is not
+//!   waited for.
 //! - If a peer's timeline already has an id, this member adopts that id instead of proposing a new one.
 
 use std::collections::BTreeMap;
@@ -101,9 +103,9 @@ impl Member {
             own.forks = forks::merged(&[&own.forks, &other.forks]);
         }
 
-        // If a peer's timeline already has an id, propose that timeline unchanged. Otherwise give `own` a new random id other than 0. `now`
-        // is recorded as the last point without an id. The incarnations identify the members' data directories, and through them the
-        // backups that were made without an id.
+        // If a peer's timeline already has an id, propose that timeline unchanged. Otherwise give `own` a new random id other than 0. The
+        // named timeline must also cover the backups that were made without an id. So it records `now`, the last point without an id, and
+        // the *incarnations*, random ids of the members' data directories, by which those backups are recognized.
         others.retain(|other| other.id != 0);
         let now = self.applied_point().await?;
         let named = others.pop().unwrap_or_else(|| {
@@ -113,8 +115,8 @@ impl Member {
         self.proposer.propose_own(command(Change::Name(named), Vec::new())).await.map(drop)
     }
 
-    /// The state's revision and log index, with 0 as the timeline id. They are read between two entries, because during a long entry the
-    /// revision advances before the index does.
+    /// The state's revision and log index, with 0 as the timeline id. They are read between two entries, because while a long entry is
+    /// applied in steps, the revision advances before the index does.
     pub(crate) async fn applied_point(&self) -> Result<TimelinePoint> {
         let machine = self.ctx.machine.clone();
         let cluster_id = self.identity.cluster_id;

@@ -7,15 +7,15 @@ use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile};
 use crate::raft::timeline::forks;
 
 impl LogSummary {
-    /// The summary of a log that ends at `end`, in a cluster that has replaced the `former` ones. Its forks are unknown, so all
-    /// writes of those clusters count as missing.
+    /// The summary of a log that ends at `end`, in a cluster that has replaced the `former` ones. The real forks are unknown, so each
+    /// assumed fork keeps nothing of any timeline (0) of its former cluster: all those writes count as missing.
     pub(crate) fn assumed(cluster_id: u64, end: Option<LogEnd>, former: &[u64]) -> LogSummary {
         let forks = former.iter().filter(|id| **id != cluster_id).map(|id| Fork::replacing(*id, 0, Consent::LostSuffix)).collect();
         LogSummary { cluster_id, end, last_write: end, forks, ..LogSummary::default() }
     }
 
-    /// Makes the claims agree with `adopted`, the replaced clusters according to the field `adopts` in an embedded node's file
-    /// `cluster-record`.
+    /// Makes the claims agree with `adopted`, the ids of the clusters that this cluster replaces. An embedded node has these ids in the
+    /// field `adopts` of its file `cluster-record`.
     ///
     /// Adds a claim for each adopted cluster without a fork, because releases up to 0.1.3 restored without a timeline. Withdraws claims on
     /// clusters that are neither adopted nor decided on by a recovery, because releases 0.1.4 and 0.1.5 recorded a restore's `--rejoin`
@@ -26,6 +26,7 @@ impl LogSummary {
                 self.forks.push(Fork::replacing(id, 0, Consent::LostSuffix));
             }
         }
+        // Only a recovery sets a fork's `decision` number.
         let decided: Vec<u64> = self.forks.iter().filter(|fork| fork.decision > 0).map(|fork| fork.cluster_id).collect();
         forks::disclaim(&mut self.forks, |fork| !adopted.contains(&fork.cluster_id) && !decided.contains(&fork.cluster_id));
     }
@@ -48,7 +49,7 @@ impl ServerProfile {
     /// A stand-in profile for a server that sends none, and whose cluster has served. Such a server joins a successor regardless of its own
     /// writes, so the profile places those writes before any fork.
     pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> ServerProfile {
-        // The real end is unknown. This placeholder makes `has_served` true, and a last write at entry 0 is included in every fork.
+        // The real end is unknown. This placeholder makes `has_served` true, and the last write is put at entry 0, which no fork precedes.
         let end = Some(LogEnd { term: 0, index: u64::MAX });
         let log_summary =
             LogSummary { last_write: Some(LogEnd::default()), has_majority: has_quorum, ..LogSummary::assumed(cluster_id, end, former) };

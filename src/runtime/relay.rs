@@ -1,7 +1,7 @@
-//! Hands the values of a watch channel to the host, without ever waiting for the host.
+//! Hands the values of a watch channel to the *host*, the program that embeds this crate, without ever waiting for the host.
 //!
-//! The `Ref` that a receiver's `borrow` and `wait_for` return is a read lock, and tokio's sender blocks its thread until that is dropped. A
-//! host may keep one for any time. So the host never gets a receiver of our own channel:
+//! The `Ref` that a receiver's `borrow` and `wait_for` return is a read lock, and tokio's sender blocks its thread until the `Ref` is
+//! dropped. A host may keep a `Ref` for any time. So the host never gets a receiver of our own channel:
 //!
 //! ```text
 //! our channel --> a task --> a thread, which may block --> a channel for one subscriber --> the host
@@ -10,7 +10,8 @@
 //! # Invariants
 //! - A subscriber sees the source's values in order, after a short delay; some may be skipped. The receivers close with the source.
 //! - The first [`OWN_CHANNELS_MAX`] subscribers each get a channel of their own, which starts with the current value. If such a subscriber
-//!   keeps a `Ref`, it delays only its own receiver and that receiver's clones.
+//!   keeps a `Ref`, it delays only its own receiver and that receiver's clones. Further subscribers share one channel, and so can delay
+//!   each other.
 //! - A subscriber has a thread only while its value changes, or while it keeps a `Ref` across a change.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
@@ -58,7 +59,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Relay<T> {
             return receiver;
         }
 
-        // Unlike a clone, a new subscription counts the current value as seen.
+        // A new subscriber must start with the current value marked as seen, but a clone inherits the state of the stored receiver.
         let mut receiver = self.shared_channel.get_or_init(|| self.open_channel().1).clone();
         receiver.mark_unchanged();
         receiver
@@ -105,7 +106,8 @@ async fn forward<T: Clone + PartialEq + Send + Sync + 'static>(mut source: watch
     }
 }
 
-/// Starts a thread that sends values to `target`. It exits when the result is dropped. The caller queues one value at a time.
+/// Starts a thread that sends values to `target`. The thread exits when the returned sender is dropped. The caller queues one value at a
+/// time.
 fn start_thread<T: PartialEq + Send + Sync + 'static>(target: Arc<watch::Sender<T>>) -> std::io::Result<mpsc::Sender<Delivery<T>>> {
     let (sender, deliveries) = mpsc::channel::<Delivery<T>>();
     let deliver = move || {

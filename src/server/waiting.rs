@@ -44,7 +44,8 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// Opens all ports except the [peer port](Self::serve_peers). The `notes` select the remedy on the status page.
+    /// Opens all ports except the [peer port](Self::serve_peers). `notes` are further details for the status page, which selects its remedy
+    /// by them.
     ///
     /// # Errors
     /// `Io` if a port cannot be opened.
@@ -71,7 +72,8 @@ impl Waiting {
             (
                 &config.listen_client_urls,
                 Port::Client,
-                // The gate closes HTTP/2 connections at once, so that gRPC clients try other endpoints.
+                // The gate closes HTTP/2 connections at once while `is_starting` holds, which here is always, so that gRPC clients try
+                // other endpoints.
                 App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) },
                 "listen-client-urls",
             ),
@@ -92,6 +94,7 @@ impl Waiting {
     /// # Errors
     /// `Io` if a port cannot be opened.
     pub async fn serve_peers(&mut self, config: &Config, tls: &Tls, add_service: impl FnOnce(Router) -> Router) -> Result<()> {
+        // `Duration::MAX` turns the log of slow requests off.
         let router = add_service(Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, "")));
         let app = App { grpc: Some(Arc::new(router)), ..App::default() };
         let bound = bind_all(&config.listen_peer_urls, &tls.peer, config.socket_reuse_port, false).await;
@@ -131,7 +134,8 @@ impl StatusSource for WaitingStatus {
     }
 }
 
-/// Liveness probes, which read serializably, pass: a restart would not end the wait, and would repeat a conversion or a restore.
+/// The health checks of a waiting member. A linearizable read fails. A serializable read succeeds, so that liveness probes pass: a restart
+/// would not end the wait, and would repeat a conversion or a restore.
 impl Checks for Mutex<Reason> {
     fn local_health(&self) -> LocalHealth {
         LocalHealth { startup_delay: Some(lock(self).text.clone()), ..LocalHealth::default() }

@@ -1,4 +1,4 @@
-//! The loop of a standalone member: find a place in a cluster, run the server, and start over if that place is gone.
+//! The loop of a standalone member: find a place in a cluster (`prepare`), run the server (`serve`), and start over if that place is gone.
 //!
 //! Only a member with `initial-cluster-state=auto` looks for a cluster, or starts over. It has an [`Arbiter`], which compares its cluster
 //! with other clusters, and decides whether its data may still be used. Any other member has no arbiter, and runs its server once.
@@ -7,7 +7,8 @@
 //! - *Survey*: asking each listed member for its state.
 //! - *Retired* member: one whose data may no longer be used. Its directory is marked as removed. Once the member has rejoined, the old data
 //!   is *set aside* in a subdirectory.
-//! - *Self-restore*: happens with `--restore=auto`, when all members are empty and the backup store has data.
+//! - *Empty* process: one whose directory has no member.
+//! - *Self-restore*: with `--restore=auto`, restoring the cluster from the backup store when all members are empty.
 //!
 //! The [`Port`] answers the other members, with or without a server. The loop tells it which [`Phase`] to report.
 
@@ -139,8 +140,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         loop {
             let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
             // Only a member with an arbiter has a *profile*: the arbiter's description of the member and its cluster. The server needs two
-            // facts from it. If the cluster has diverged from another, so that each has writes that the other lacks, writes must be refused
-            // from the first request on. And with an arbiter, the server starts even if its peers belong to another cluster.
+            // facts from it. `divergence` is set if the cluster has diverged from another, and may require that writes are refused from the
+            // first request on. `has_arbiter` lets the server start even if its peers belong to another cluster.
             let profile = self.port.profile();
             let divergence = profile.as_ref().and_then(ServerProfile::divergence);
             let member_ids = match mode? {
@@ -235,8 +236,9 @@ impl<M: Machine> Lifecycle<'_, M> {
             _ => self.port.close_arbiter(self.config),
         }
 
-        // Two phases are kept. A member that `resume` has put in `Held` stays there until its checks pass. And a process that is already in
-        // `Empty` (`port.empty()` is `Some`) keeps its reserved id.
+        // Enter the phase that matches the content, with two exceptions. A member that `resume` has put in `Held`, to wait for the backup
+        // store or an operator, stays there until its checks pass. And a process that is already in `Empty` (`port.empty()` is `Some`)
+        // keeps its reserved id.
         match content {
             Content::Member(_) if self.port.is_held() => {}
             Content::Member(_) | Content::Etcd => self.port.enter(Phase::Starting),
@@ -280,10 +282,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // `is_copy` below detects a directory that was copied from another deployment: none of its stored peer URLs is in the settings. One
-        // case needs help: a backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet
-        // (`is_unconfirmed`). Such a restore creates a one-member cluster at the default peer URL, which the listed members could never
-        // join. That cluster has no stored peers, so `is_copy` would miss it. Pass the default URL as if it were a peer's.
+        // `is_copy` below detects a directory that was copied from another deployment: none of its stored peer URLs is in the settings. It
+        // must also catch a backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet
+        // (`is_unconfirmed`). That is a one-member cluster at the default peer URL, which the listed members could never join. It has no
+        // stored peers to compare, so pass the default URL as if it were a peer's.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
@@ -350,6 +352,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 // it copy the leader's record of the divergence before the server starts.
                 self.publish_content()?;
                 if let (Some(arbiter), Some(profile)) = (self.port.arbiter(), profile) {
+                    // After a join, each of the two members knows the other's address.
                     let are_listed_together = true;
                     arbiter.meet(&profile, are_listed_together).await;
                 }
@@ -371,8 +374,8 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
-        // `restores` means `--restore=auto`. `seen_running` is the id of a cluster that was seen writing to the store, or 0. This member
-        // must never restore that cluster by itself.
+        // With `--restore=auto` (`restores`), begin to observe the backup store. `seen_running` is the id of a cluster that was seen
+        // writing to the store, or 0. This member must never restore that cluster by itself.
         if self.options.restores && store.is_none() {
             let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
             store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config)?;
@@ -414,8 +417,9 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(Attempt::Admitted(StartMode::Bootstrap(config.member_ids)))
     }
 
-    /// Returns a new [reserved id](super#reserved-ids) of each member, by name, if all members were empty at one moment. Two surveys prove
-    /// that: a process drops its reserved id when it stops being empty, so equal ids show that it stayed empty in between.
+    /// Returns a new [reserved id](super#reserved-ids) for each member, by name, or `None` unless all members were empty at one moment. Two
+    /// surveys prove that moment: a process drops its reserved id when it stops being empty, so equal ids show that it stayed empty in
+    /// between.
     async fn reserve_ids(&self, caller: &Caller) -> Result<Option<BTreeMap<String, u64>>> {
         let others = self.others();
         let reserved = caller.survey(&others, Some(Order::Reserve(Reserve {}))).await;
@@ -459,6 +463,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             () = self.stop.cancelled() => End::Shutdown,
             order = self.port.rebuilder.next_order() => End::Recovery(Box::new(order)),
             end = self.watch(&member, arbiter.as_deref()) => end,
+            // `open` ends the wait only if it fails.
             Err(error) = self.open(&server, is_first_start, password, &mut backups) => End::Failed(error),
         };
 
@@ -604,6 +609,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let peers = self.others();
         let others = Box::pin(async move { caller.survey(&peers, None).await.iter().filter_map(Answer::profile).collect() });
         let staging = Arc::new(restore::MemberStaging(self.config.clone()));
+        // `stage` returns whether the new cluster is ready to install. Otherwise the order has failed.
         if self.port.rebuilder.stage(order, staging, self.port.arbiter().as_deref(), others).await {
             let config = self.config.clone();
             environment::try_blocking(move || directory::install_staged(&config)).await?;

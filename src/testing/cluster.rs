@@ -86,8 +86,8 @@ struct Slot {
     peer_port: Port,
     /// The peer listener for the next start. Setting it marks the member to be [launched](TestCluster::launch).
     listener: Option<Arc<Listening<TcpListener>>>,
-    /// The peer listener that was handed to the server at its last start. The port closes when that server stops, unless `listen` has put
-    /// the same listener into `listener` before, which keeps the port open across a restart.
+    /// The peer listener that was handed to the server at its last start. The port normally closes when that server stops. To keep it open
+    /// across a restart, `listen` is called first, and stores a strong reference in `listener`.
     lent: Weak<Listening<TcpListener>>,
     data: Arc<MemoryData>,
     server: Option<Server>,
@@ -206,8 +206,9 @@ impl TestCluster {
         &self.certificates.client
     }
 
-    /// Restores the initial state: all members are running and connected, the store is empty at revision 1, and no fault is pending.
-    /// Connections and `root`'s tokens stay valid; open streams end, and a call that overlaps the reset may fail.
+    /// Restores the initial state: all members are running and connected, the store is empty at revision 1, and no fault is pending. With a
+    /// `root_password`, the user `root` exists and authentication is enabled. Connections and `root`'s tokens stay valid; open streams end,
+    /// and a call that overlaps the reset may fail.
     ///
     /// # Errors
     /// `Io` if threads run out.
@@ -312,8 +313,8 @@ impl TestCluster {
             return Err(Error::Config("a partition needs members on both sides".into()));
         }
 
-        // A side without a majority is *isolated*. In an even split, both are. `running` and `settle` disregard isolated members, whereas
-        // `all_running` includes them.
+        // A side without a majority is *isolated*. In an even split, both are. `running` disregards isolated members, and so does `settle`,
+        // which waits for a leader and for the members to catch up. `all_running` includes them.
         let side_size = |at: &usize| if members.contains(at) { ports.len() } else { slots.len() - ports.len() };
         let isolated: BTreeSet<String> = (0..slots.len()).filter(|at| 2 * side_size(at) <= slots.len()).map(name).collect();
         self.set_isolated(isolated.clone());
@@ -370,10 +371,10 @@ impl TestCluster {
         .await
     }
 
-    /// Stops all members, calls `between`, and launches them.
+    /// Stops all members, calls `between`, and starts the members that the caller has marked with [`Slot::listen`].
     async fn restart(&self, slots: &mut [Slot], between: impl FnOnce(&mut [Slot])) -> Result<()> {
-        // Tokens are only in the members' memory. Carry `root`'s over, so that its clients need not log in again. Each is a hash and the
-        // log index of its login. Their expiry is measured on the members' clock, because the test may have paused its own.
+        // Tokens are only in the members' memory. Carry `root`'s over, so that its clients need not log in again. A stored token is its
+        // hash, with the log index of its login. Their expiry is measured on the members' clock, because the test may have paused its own.
         let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, self.on_members_clock(|| member.machine.expiry_time()));
         let tokens: Vec<_> =
             self.all_running().into_iter().flat_map(|member| tokens_of(member).into_iter().take(KEPT_TOKENS_MAX)).collect();

@@ -1,8 +1,8 @@
 //! Builds a [`Catalog`] by listing a store. Only the needed parts of the logs are listed.
 //!
-//! - Each *timeline*, an unbroken sequence of revisions, has its own shipped log, made of *segments*.
+//! - Each *timeline*, an unbroken sequence of revisions, has its own log in the store, made of uploaded *segments*.
 //! - A *chain* is a backup (its *base*) and the segments that follow it without a gap.
-//! - The *heartbeat* object names the last shipped entry.
+//! - The *heartbeat* object names the last uploaded entry. Later segments may exist.
 //!
 //! A store may hold hundreds of thousands of segments. Their names sort by their first entries, so a listing can begin anywhere. The
 //! diagram shows one log, and the part of it that each method adds to the catalog:
@@ -61,8 +61,8 @@ impl Catalog {
     /// # Errors
     /// `Io`, as for all methods that list.
     pub fn read_ends(store: &dyn BackupStore) -> Result<Catalog> {
-        // The top level of the log's folder has a subfolder for each timeline, and an object for each revision that a restored cluster has
-        // reserved as its start. `of_objects` takes names with sizes, but the sizes do not matter here.
+        // The top level of the log's folder has a subfolder for each timeline, and an object for each starting revision that a restored
+        // cluster has reserved. `of_objects` takes names with sizes, but the sizes do not matter here.
         let entries: Vec<(String, u64)> = store.list_log()?.into_iter().map(|name| (name, 0)).collect();
         let mut catalog = Catalog::of_objects(&entries);
 
@@ -79,9 +79,9 @@ impl Catalog {
         // List the backups after the logs, so that they include the base of every listed segment.
         catalog.backups = store.list()?;
 
-        // Without a heartbeat, nothing of a log has been listed yet. List it from the last entry that the backups know of: the timeline's
-        // own last backup, or the point at which a restore has replaced the timeline. The backups of later timelines record such points as
-        // their `predecessors`.
+        // A log without a heartbeat has not been listed yet. List it from the last entry that the backups know of: the timeline's own last
+        // backup, or the point at which a restore has replaced the timeline. The backups of later timelines record such points as their
+        // `predecessors`.
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
@@ -146,7 +146,7 @@ impl Catalog {
     pub fn list_open_chains(&mut self, store: &dyn BackupStore) -> Result<()> {
         // `states()` has the backups and the ends of the logs. `open_ends` picks the ends from which a restore may have to choose.
         for end in lineage::open_ends(&self.states()) {
-            // Take the newest backup that may be restored automatically. If the store has a key, that backup must be encrypted.
+            // Take the newest backup that may be restored automatically. If an encryption key is configured, that backup must be encrypted.
             let base = self.backups_of(end.point().key()).into_iter().rfind(|backup| is_trusted(backup, store.keys().encrypts()));
             if let Some(base) = base {
                 self.list_after(store, base.point())?;
@@ -194,7 +194,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Lists the segments of a timeline that none of its newest bases needs.
+    /// Lists the segments of a timeline that may be removed, because they end at or before the oldest base whose chain is kept.
     pub fn list_expired(&self, store: &dyn BackupStore, timeline: TimelineKey) -> Result<Vec<StoredSegment>> {
         let last = self.last_expired(timeline);
         let mut segments = list_segments(store, timeline, 0, last.saturating_add(1))?;
@@ -208,6 +208,7 @@ impl StoredLog {
     /// of the listed log. Without a heartbeat, no segment is listed. If the store [denies access](is_withheld) to the heartbeat, that error
     /// is returned beside the empty log, for the caller to judge.
     fn read_end(store: &dyn BackupStore, timeline: TimelineKey) -> Result<(StoredLog, Option<Error>)> {
+        // Segments that begin before `listed_from` have not been listed, which at first is all of them.
         let mut log = StoredLog { listed_from: INDEX_END, ..StoredLog::default() };
         match read_heartbeat(store, timeline) {
             Ok(Some(beat)) => {

@@ -1,4 +1,5 @@
-//! `quorate test-server`: runs an in-memory cluster until a signal arrives, standard input is closed, or the parent process exits.
+//! `quorate test-server`: runs an in-memory cluster until a signal arrives, standard input is closed, or the parent process exits. With
+//! `--keep-running`, which `--detach` implies, only a signal stops it.
 //!
 //! Once the cluster serves, the command prints its *ready line*: a JSON object with the endpoints and the URL of the control API. With
 //! `--detach`, the command starts itself again in the background, and exits after it has passed on the ready line.
@@ -102,8 +103,9 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
     Ok(())
 }
 
-/// Returns a receiver that gets `Ok` at the EOF of standard input, if that is a pipe or a socket. Any other input is not watched, and the
-/// receiver gets an error: `/dev/null` returns EOF immediately, and a background job must not read from a terminal.
+/// Returns a receiver that gets `Ok` at the EOF of standard input, if that is a pipe or a socket. For any other input the receiver gets an
+/// error at once, which `serve` ignores. Such input is not watched, because `/dev/null` returns EOF immediately, and a background job must
+/// not read from a terminal.
 fn watch_stdin() -> Result<tokio::sync::oneshot::Receiver<()>, Error> {
     let (sender, closed) = tokio::sync::oneshot::channel();
     let kind = rustix::fs::fstat(std::io::stdin().as_fd()).map(|stat| FileType::from_raw_mode(stat.st_mode));

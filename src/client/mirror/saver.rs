@@ -1,7 +1,8 @@
 //! Saves a mirror's copy to a [file](super::file), and loads it at startup.
 //!
-//! The *copy* is the mirror's replica of the keys in memory. Each save ends with a *stamp*, which has three values:
-//! - the revision;
+//! The *copy* is the mirror's in-memory replica of the keys of the *store*, the cluster that is mirrored. Each save ends with a *stamp*,
+//! which has three values:
+//! - the revision of the copy;
 //! - the *confirmation*: the mirror has all writes that were acknowledged before this time;
 //! - the *public* revision, up to which a proxy may show the keys to any caller.
 //!
@@ -164,7 +165,7 @@ impl Saver {
             // stale.
             MirrorSource::Member(_) | MirrorSource::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
         };
-        // A pin keeps a revision readable. 0 stands for the newest revision, which `at` then returns.
+        // Pin the newest revision (0), so that it stays readable. `pin.at()` is its number.
         let pin = copy.replica.store().pin(0).map_err(Error::from)?;
         let stamp = Stamp { revision: pin.at(), confirmed, public: copy.public_revision(&self.shared).min(pin.at()) };
 
@@ -175,10 +176,10 @@ impl Saver {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
 
-            // Without changed keys, a new stamp is worth a sync only if:
+            // An unchanged stamp is never saved. If no key has changed, a new stamp is worth a sync only if:
             // - the saved confirmation is old, or missing (0);
             // - the public revision has dropped to 0, which means that no revision is public;
-            // - the public revision has moved, and the saved one was below the saved revision, so that it hid some saved changes; or
+            // - the public revision has moved, and the file has changes beyond its saved public revision; or
             // - this is the last save.
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
             let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);
@@ -198,8 +199,8 @@ impl Saver {
         }
 
         // After a restart, a proxy has to serve the public revision from this file. If that revision is not the newest, write the listing
-        // at the public revision, and append the later changes. If the copy's history no longer has the public revision, or there is none,
-        // the listing is written at the newest revision.
+        // at the public revision, and append the later changes. If no revision is public, or the copy's history no longer has the public
+        // revision, the listing is written at the newest revision.
         let earlier = if (1..stamp.revision).contains(&stamp.public) { copy.replica.store().pin(stamp.public).ok() } else { None };
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,

@@ -1,13 +1,14 @@
 //! A proxy's watch that is served from its mirror.
 //!
 //! The watch reads the mirror's *copy*, a replica of the keys in memory. The copy is *retired* when it stops receiving changes, and
-//! *invalidated* when a restore has made its history wrong. Callers may see it only up to its [*public* revision](super::access).
+//! *invalidated* when a restore has made its history wrong. Callers may see the copy only up to its [*public* revision](super::access), the
+//! newest one that anyone is known to be allowed to read.
 //!
 //! When the copy cannot provide the next message, the watch moves to the store (the cluster behind the proxy), and continues there. That
 //! happens in three cases:
 //! - The copy's history no longer has the next revision, or that revision's previous values.
 //! - The copy is retired.
-//! - An event is not public.
+//! - The next event is beyond the public revision.
 //!
 //! The exception is an invalidated copy: the watch then ends as compacted. The mirror reports a compaction in no other case.
 
@@ -70,7 +71,7 @@ impl Mirror {
         // before them.
         let oldest = (request.start_revision - i64::from(request.prev_kv)).max(0);
         // `admit` returns the public revision, or `None` if the store has to serve the call, as when the store has compacted `oldest`. A
-        // watch of current changes starts after the public revision. Reads see the same revision, so a caller that watches and then lists
+        // watch that starts now begins after the public revision. Reads see the same revision, so a caller that watches and then lists
         // misses nothing.
         let public = copy.admit(&self.shared, oldest, client.is_store_lost()).await?;
         let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
@@ -138,8 +139,8 @@ impl CopyWatch {
             let message = message_of(answer, self.session.store())?;
 
             // After large writes, the copy compacts its history much earlier than the store. The previous values belong to the revision
-            // before `first`, so they are gone if the compacted revision has reached `first`. Then continue at the store, with these
-            // events.
+            // before `first`, so they are gone if the compacted revision has reached `first`. In that case drop this message, and let the
+            // store send its events.
             if let Some(first) = with_previous.filter(|first| *first <= self.session.store().revisions().1) {
                 self.delivered = Some(first - 1);
                 return Ok(None);
@@ -150,7 +151,8 @@ impl CopyWatch {
         // Only events show keys, so other messages need no check.
         let Some(events @ WatchMessage::Events(_)) = &self.held else { return Ok(self.held.take()) };
         let revision = events.revision();
-        // `admit` returns the public revision, or `None` if nothing may be shown. `None` is less than any `Some`.
+        // `admit`, for the newest revision (0), returns the public revision, or `None` if nothing may be shown. `None` is less than any
+        // `Some`. Events that are not public are dropped, and the watch continues at the store.
         let is_public = self.copy.admit(&self.mirror.shared, 0, self.client.is_store_lost()).await >= Some(revision);
         let events = self.held.take();
         Ok(if is_public { events } else { None })
@@ -173,7 +175,7 @@ impl CachedWatch for CopyWatch {
                 return Ok(Some(WatchMessage::Compacted { revision }));
             }
             // A last progress notification makes the watch continue at the store after `delivered`, and not after its last event, whose
-            // revision the store may have compacted.
+            // revision the store may have compacted. The next call returns `None`, which moves the watch to the store.
             Ok(self.delivered.take().map(|revision| WatchMessage::Progress { revision }))
         })
     }

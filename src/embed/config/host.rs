@@ -10,7 +10,8 @@ pub(in crate::embed) fn address(text: &str, default_port: u16) -> Result<String,
     Ok(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
-/// Strips `http://` or `https://` (case-insensitive) and a trailing slash from an address. Returns whether the scheme is `https`.
+/// Returns whether an address has the scheme `https`, and the address without `http://` or `https://` (case-insensitive) and a trailing
+/// slash. An address without a scheme is returned unchanged; any other scheme is an error.
 pub(super) fn split_scheme(text: &str) -> Result<(bool, &str), String> {
     let Some((scheme, rest)) = text.trim().split_once("://") else { return Ok((false, text)) };
     match scheme.to_ascii_lowercase().as_str() {
@@ -19,7 +20,7 @@ pub(super) fn split_scheme(text: &str) -> Result<(bool, &str), String> {
     }
 }
 
-/// Normalizes a DNS name.
+/// Normalizes a DNS name, and rejects anything else. The error mentions IP addresses because the settings accept those too.
 pub(super) fn name(text: &str) -> Result<String, String> {
     // A name that ends in a number is a mistyped IP address.
     let is_name = |host: &String| !host.contains(':') && host.rsplit('.').next().is_some_and(|last| last.parse::<u32>().is_err());
@@ -28,7 +29,7 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     host.filter(is_name).ok_or_else(|| "it must be an IP address or a DNS name, without a port".into())
 }
 
-/// Whether a normalized address may stand for several machines, because it is a DNS name.
+/// Whether a normalized address may stand for several machines, because it is a DNS name other than `localhost`.
 pub(super) fn may_name_several(address: &str) -> bool {
     address.parse::<SocketAddr>().is_err() && !is_loopback(address)
 }
@@ -52,6 +53,7 @@ pub(super) fn host_and_port(text: &str, default_port: u16) -> Result<(String, u1
         return Ok((ip.to_string(), default_port));
     }
 
+    // In `[v6]` without a port, the last colon is inside the brackets.
     let (host, port) = match text.rsplit_once(':') {
         Some((host, number)) if !number.ends_with(']') => (host, port(number)?),
         _ => (text, default_port),

@@ -1,5 +1,6 @@
 //! Executes membership changes on a server. They come from the program that embeds the node (its *host*), from other nodes, and from
-//! operators. To *ban* a node is to refuse its id and its certificate from then on.
+//! operators. To *ban* a node is to refuse its id and its certificate from then on. Most refusals are `Ineligible` errors, with a reason
+//! code and a text.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,6 +42,7 @@ pub(in crate::embed) async fn serve(server: &Server, node: &NodeContext, port: u
         // The sender may have given up waiting for the outcome.
         let _ = answer.send(carry_out(server, node, port, &change).await);
     }
+    // No more changes can arrive. Wait until the future is dropped.
     std::future::pending().await
 }
 
@@ -75,8 +77,8 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
     let address = address(name, port).unwrap_or_default();
     let nodes = node.member_nodes();
     let is_meant = |member: &&Member| {
-        // `name` is either the whole node id, or the member's name without the suffix that founders get if their host names are not
-        // unique: a dash and the first 8 characters of the node id.
+        // `is_node` accepts the whole node id, or the node's host name if the member's name is that host name plus a dash and the first 8
+        // characters of the node id. A cluster's first servers get this suffix if their host names are not unique.
         let is_node = |node: &NodeId| node.to_string() == name || member.name == format!("{name}-{:.8}", node.to_string());
         let is_at_address = member.peer_urls.iter().any(|url| host_port(url) == address);
         member.name == name || format!("{:x}", member.id) == name || is_at_address || nodes.get(&member.id).is_some_and(is_node)
@@ -110,7 +112,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
 
     let members = server.member().membership.members().1;
     if id == server.member_id() && members.iter().any(|(other, listed)| *other != id && listed.votes) {
-        // If this server removed itself, it would stop before it could record the removal of its node.
+        // If this server removed itself, it would stop before it could ban its node. So refuse, if another voter can take the request.
         return Err(ineligible(reason::NOT_READY, "a server cannot remove itself; send the request to another server"));
     }
 
@@ -122,7 +124,8 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         Err(Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted)) => {
             return Err(ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left")));
         }
-        // The node has just been drained or replaced, and this server had not applied that yet. The node is still banned below.
+        // The member has just been removed by a drain or a replacement, and this server had not applied that yet. The node is still banned
+        // below.
         Err(Error::Apply(ApplyError::MemberNotFound)) if removed.is_some() => {}
         Err(Error::Apply(ApplyError::MemberNotFound)) => {
             return Err(ineligible(reason::NOT_A_SERVER, format!("{name:?} is no longer a server")));
@@ -161,7 +164,7 @@ async fn remove_member(server: &Server, id: u64) -> Result<()> {
             sleep(APPLY_POLL).await;
         }
     };
-    // Succeed if the member disappears in time. Otherwise return the original outcome, which is a success or an unknown outcome.
+    // Succeed if the member disappears in time. Otherwise return the original `outcome`, whether successful or unknown.
     timeout(APPLY_TIMEOUT, applied).await.or(outcome)
 }
 
@@ -234,8 +237,8 @@ async fn promote_nodes(
     Ok(())
 }
 
-/// All members that are being promoted, if any of them stays down or unfit for [`STALL_TIME`]; otherwise none. A node that waits for its
-/// host to restart it does not count as down.
+/// All members that are being promoted, if any of them stays down or unfit for [`STALL_TIME`]; otherwise none. Waits for up to that long to
+/// find out. A node that waits for its host to restart it does not count as down.
 async fn stalled_promotions(server: &Server, node: &NodeContext) -> BTreeMap<u64, MemberInfo> {
     let member = server.member();
     let is_stalled = |id: &u64| {

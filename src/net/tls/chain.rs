@@ -2,15 +2,15 @@
 //!
 //! webpki, which rustls uses, is not enough. It follows the rules of the public web, and refuses several kinds of certificates that private
 //! CAs commonly issue and etcd accepts: version 1 certificates, leaves that are marked as a CA, certificates for any purpose, and
-//! certificates with a critical policies extension. Nor does it check a trusted certificate's validity or its right to sign. Here
-//! `x509-validator` only builds the chains, and [`GoRules`] checks each.
+//! certificates with a critical policies extension. webpki also does not check a trusted certificate's validity or its right to sign. So
+//! the crate `x509-validator` builds the candidate chains, and [`GoRules`] checks each.
 //!
 //! # Invariants
 //! - Only a CA may sign certificates. A trusted version 1 certificate counts as a CA. A certificate that is itself trusted needs no issuer.
 //! - Every certificate in a chain, including the trusted certificate, must be within its validity period and allow the requested purpose.
-//! - An extension that restricts a certificate is never ignored in part: if it cannot be enforced in full, the chain is refused.
-//! - A verification checks at most [`SIGNATURES_MAX`] signatures. A chain that presents an oversized RSA key is refused before any
-//!   signature is checked.
+//! - An extension that restricts a certificate is enforced in full. If that is not possible, the chain is refused.
+//! - A verification checks at most [`SIGNATURES_MAX`] signatures. If the other side presents a certificate with an oversized RSA key, the
+//!   chain is refused before any signature is checked.
 //! - Certificates must be strict DER, and may have only the critical extensions that Go knows.
 
 use std::cell::Cell;
@@ -51,7 +51,8 @@ const UNDERSTOOD: [Oid<'static>; 10] = [
     oids::OID_X509_EXT_INHIBIT_ANY_POLICY,
 ];
 
-/// The understood extensions for which `x509-parser`'s result is not used, because it refuses some forms that Go accepts.
+/// The understood extensions for which `x509-parser`'s result is not used, because that parser refuses some forms that Go accepts.
+/// [`encoding`] checks their form instead.
 const UNPARSED: [Oid<'static>; 2] = [oids::OID_X509_EXT_NAME_CONSTRAINTS, oids::OID_X509_EXT_CRL_DISTRIBUTION_POINTS];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! | key | hashes | library |
 //! |---|---|---|
 //! | RSA of 2048 to 8192 bits | SHA-256, SHA-384, SHA-512, with PKCS #1 or PSS | *ring* |
-//! | RSA of up to [`RSA_BITS_MAX`], for trusted CAs | the same | `rsa` |
+//! | larger RSA, up to [`RSA_BITS_MAX`] bits, only for trusted CAs | the same | `rsa` |
 //! | P-256, P-384 | SHA-256, SHA-384 | *ring* |
 //! | P-256, P-384 | SHA-512 | `p256`, `p384` |
 //! | P-521 | SHA-256, SHA-384, SHA-512 | `p521` |
@@ -91,8 +91,8 @@ impl Algorithm {
         if identifier.algorithm != oids::OID_PKCS1_RSASSAPSS {
             return known.into_iter().find(|(oid, _)| *oid == identifier.algorithm).map(|(_, algorithm)| algorithm);
         }
-        // A PSS identifier names its hash in its parameters. The other parameters are not read: the verification succeeds only if the salt
-        // has the size of the hash, and the mask uses the same hash.
+        // A PSS identifier names its hash in its parameters. The other parameters are ignored. The verification assumes a salt of the
+        // hash's size and a mask with the same hash, so any other signature fails.
         let parameters = RsaSsaPssParams::try_from(identifier.parameters.as_ref()?).ok()?;
         let hashes = [
             (oids::OID_NIST_HASH_SHA256, Hash::Sha256),
@@ -119,7 +119,7 @@ impl KeyKind {
         curves.into_iter().find(|(oid, _)| *oid == curve).map(|(_, kind)| kind)
     }
 
-    /// The only algorithm that TLS 1.3 allows for a key on this curve; `None` for RSA, which has several.
+    /// The only algorithm that TLS 1.3 allows for this kind of key; `None` for RSA, which has several.
     pub(super) fn algorithm(self) -> Option<Algorithm> {
         match self {
             KeyKind::Rsa(_) => None,

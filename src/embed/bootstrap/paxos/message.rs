@@ -1,4 +1,8 @@
 //! The requests and responses between nodes. [`wire`](super::super::wire) encodes them.
+//!
+//! `Hello`, `Prepare`, `Accept` and `Decided` bootstrap a cluster: the nodes agree by Paxos on a *decision*, which names the cluster and
+//! its first servers. The other requests are for an existing cluster. In all messages, `who` is the responding node, and `known` is the
+//! sender's view of its cluster.
 
 use super::{Ballot, ClusterView, Decision, MembershipChange, NodeId, NodeInfo, NodeStanding, PromotionGrant, Refusal};
 
@@ -13,12 +17,13 @@ pub enum NodeRequest {
     Accept { list: u128, ballot: Ballot, decision: Decision },
     /// Announces a decision.
     Decided { decision: Decision },
-    /// Requests the node's identity and its view of its cluster. A sender that wants to be discovered includes its own cluster and address.
+    /// Requests the node's identity and its view of its cluster. A sender that wants to be discovered sets `from` to the id of its cluster,
+    /// and its own identity and address.
     Present { from: Option<(u128, NodeInfo)> },
     /// Promotes the receiver: it becomes a server at its next start. Sent by servers.
     Enlist { known: ClusterView, grant: PromotionGrant },
-    /// Asks a server to change the membership; the server responds when the change is done. The ticket comes from the server's last
-    /// [`NodeResponse::Present`].
+    /// Asks a server to change the membership; the server responds when the change is done. The `ticket` is a single-use value from the
+    /// server's last [`NodeResponse::Present`], which keeps the request from being replayed.
     Order { ticket: u128, order: MembershipChange },
 }
 
@@ -26,15 +31,15 @@ pub enum NodeRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeResponse {
     /// The node belongs to no cluster. Sent in response to `Hello`, and to decline any other request. `list` is the id of the node's JOIN
-    /// list, which has `listed` entries for `servers` servers.
+    /// list, `listed` the number of its entries, and `servers` the number of servers that the cluster is to have.
     Unbound { who: NodeInfo, list: u128, listed: usize, servers: usize },
     /// Response to `Prepare`: the node will take part in no lower ballot. `accepted` is the proposal that it last accepted.
     Promise { who: NodeInfo, ballot: Ballot, accepted: Option<(Ballot, Decision)> },
     /// Response to `Accept`.
     Accepted { who: NodeId, ballot: Ballot },
-    /// The node has promised to take part in no ballot below `promised`.
+    /// Rejects the `Prepare` or `Accept` of `ballot`, because the node has promised to take part in no ballot below `promised`.
     Refused { who: NodeId, ballot: Ballot, promised: Ballot },
-    /// The node belongs to a cluster. Sent in response to any request to bootstrap another cluster.
+    /// The node belongs to a cluster. Sent in response to any request to bootstrap another cluster, and to refuse an `Enlist`.
     Bound { who: NodeId, known: ClusterView },
     /// An operator has removed the node. Sent in response to every request.
     Removed { who: NodeId },
