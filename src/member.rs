@@ -3,8 +3,8 @@
 //! # A write
 //! [`Member::put`] validates the request, checks the space quota in [`maintenance`], and queues a command. One task batches the queued
 //! commands into Raft entries, so that the next batch accumulates while the disk syncs the previous one. Up to two entries are in flight,
-//! or more if the members are far apart. The applier responds to each caller with its own outcome. A follower forwards its commands to the
-//! leader in the same way; see [`proposer`].
+//! or more if the members are far apart. The applier responds to each caller with its own outcome. A follower batches its commands
+//! likewise, and forwards the batches to the leader; see [`proposer`].
 //!
 //! # A read
 //! A linearizable read waits for the [read index](read_index). A quorum must confirm the leader, and all pending reads share one
@@ -278,7 +278,8 @@ impl Member {
         ctx.spawn(self.snapshot_server.clone().release_unused());
 
         let fitness = self.fitness.clone();
-        // A peer's applied index is committed. From it, `fitness` learns how far this member is behind.
+        // All entries that a peer has applied are committed. So from a peer's applied index, `fitness` learns how far this member is
+        // behind.
         ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |applied| fitness.record_commit(applied)));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
         ctx.spawn(heartbeat::run(ctx.clone()));
@@ -287,7 +288,7 @@ impl Member {
         ctx.spawn(self.maintenance.clone().poll_writer());
         ctx.spawn(log_retention::purge_log(ctx.clone(), self.pacer.background.clone(), durable));
 
-        // The remaining tasks depend on the configuration, except for `count_state`.
+        // Except for `count_state`, the remaining tasks run only in some configurations.
         if let Some(member_dir) = &ctx.dir
             && !self.store().history().backend().is_in_memory()
         {
@@ -368,9 +369,11 @@ impl Member {
         }
     }
 
-    /// Waits until the member can take requests. A member without peers must first elect itself and apply its log; `is_sole_voter` implies
-    /// both. A member with peers does not wait, because the peers may not have started yet; its requests wait for a quorum instead. Nor
-    /// does a member that has joined an existing cluster (`identity.joined`): it may know no peers until the leader contacts it.
+    /// Waits until the member can take requests. Only a member that is alone in its cluster has to wait: until it has elected itself and
+    /// applied its log, which `is_sole_voter` implies.
+    ///
+    /// A member with peers returns at once, because the peers may not have started yet; its requests wait for a quorum instead. So does a
+    /// member that has joined an existing cluster (`identity.joined`), which may know no peers until the leader contacts it.
     pub async fn ready(&self) -> Result<()> {
         let mut metrics = self.ctx.raft.metrics();
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {
@@ -421,8 +424,8 @@ impl Member {
     /// Whether all peers rewrite queue keys. `None` if no peer has said no, but some have yet to answer a ping.
     ///
     /// A *queue key* holds a client's place in the queue of a lock or an election. When the client repeats its Lock or Campaign call,
-    /// releases from 0.1.7 on write that key again. A late deletion, left over from the earlier call, then spares the key. So
-    /// `client/queue` retries a failed deletion only if all peers rewrite the keys.
+    /// releases from 0.1.7 on write that key again. The earlier call may still be trying to delete the key, and that deletion spares the
+    /// key only if it was rewritten. So `client/queue` retries a failed deletion only if all peers rewrite the keys.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);

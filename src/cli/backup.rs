@@ -1,4 +1,4 @@
-//! The commands `quorate backup` and `quorate restore`.
+//! Parses the commands `quorate backup` and `quorate restore`, and the flags that `quorate import` shares with `restore`.
 //!
 //! ```
 //! use quorate::cli::{Action, parse};

@@ -1,4 +1,5 @@
-//! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
+//! The client's backend for a member in the same process. Its calls go to the same methods as calls from the network, so permissions are
+//! checked in the same way.
 //!
 //! Most calls run in the caller's future, because they only wait for a reply. A call runs in a [task](super::runtime) instead if it holds
 //! one of the member's locks or pins a revision, because the caller may stop polling at any time. A call that needs tokio's timers also
@@ -120,8 +121,8 @@ impl InProcess {
 
     /// Ignores `_bytes_max`, which limits only responses that are sent over the network.
     pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
-        // These reads need no task. A single key is read in one step. And `Identity::Client` is used only by the member's Lock and Election
-        // services, which never stop polling a call.
+        // Two kinds of read need no task: that of a single key, which takes one step; and those of `Identity::Client`, because the member's
+        // Lock and Election services never stop polling a call.
         if request.range_end.is_empty() || matches!(self.identity, Identity::Client(_)) {
             return self.read(request).await;
         }
@@ -180,8 +181,8 @@ impl InProcess {
         call.end(self.api().keep_alive(&self.caller(), request).await)
     }
 
-    /// An urgent renewal is an ordinary one here. The member itself forwards it to the leader, and retries every few milliseconds while
-    /// there is no leader.
+    /// Renews a lease in the ordinary way, and returns its TTL. The timeout and the retry flag are ignored, because the member itself
+    /// forwards the renewal to the leader, and retries every few milliseconds while there is no leader.
     pub async fn lease_renew_urgently(&self, id: i64, _: Duration, _: bool) -> Result<i64> {
         Ok(self.lease_renew(id).await?.ttl)
     }
@@ -242,6 +243,7 @@ impl InProcess {
     pub async fn change_auth(&self, change: Change) -> Result<()> {
         let call =
             |local: InProcess| async move { local.as_caller(change, |caller, change| local.member().users.change(caller, change)).await };
+        // `in_task` spawns at once. The `async` block delays that until `written` has checked that the member runs.
         self.written(async { self.in_task(call).await }).await
     }
 
@@ -271,7 +273,8 @@ impl InProcess {
         if matches!(*self.member().health().borrow(), Health::Running) { Ok(()) } else { Err(Error::Stopped) }
     }
 
-    /// Awaits a write. If the member stops during the write, the outcome is unknown; if it has already stopped, the write is not begun.
+    /// Awaits a write. Fails with `Stopped`, without beginning the write, if the member has already stopped, and with `OutcomeUnknown` if
+    /// it stops during the write.
     async fn written<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
         self.check_running()?;
         write.await.map_err(Error::in_flight)
@@ -298,7 +301,7 @@ member_changes! {
 
 /// A watch on the member in this process.
 pub(super) struct InProcessWatch {
-    /// The store's watch stream, which is unrelated to a lease session. The member owns it, so that it ends with the member.
+    /// The watch's stream of events from the store (not a lease session). The member owns it, so that it ends with the member.
     session: Kept<Session>,
     health: watch::Receiver<Health>,
     /// Ticks when a progress notification is due, if notifications were requested.
@@ -307,7 +310,7 @@ pub(super) struct InProcessWatch {
 
 impl InProcessWatch {
     /// Creates a watch, and also returns the member's revision at that time. A proxy passes its caller's memory `account`: the events are
-    /// charged to it, so a large one may have to wait until memory is available.
+    /// charged to it, so a large event may have to wait until memory is available.
     ///
     /// # Errors
     /// As [`Watcher::next`](super::Watcher::next).

@@ -12,8 +12,8 @@
 //! A *supervised* node, from `Node::supervise`, changes its role and retries failures by itself. An unsupervised node loops back to the
 //! first step only during startup; after that it reports a failure instead.
 //!
-//! A task that finds that the node cannot keep its role records a [`Departure`]. The supervisor then ends the role, and stores the
-//! departure, which takes effect when the directory is opened again. A node is:
+//! A task that finds that the node cannot keep its role records a [`Departure`]. The *supervisor* (the loop above, on either kind of node)
+//! then ends the role, and stores the departure, which takes effect when the directory is opened again. A node is:
 //! - *replaced* if its member was removed from the Raft membership;
 //! - *evicted* if an operator has removed the node itself;
 //! - *superseded* if another cluster has taken the place of its own;
@@ -23,8 +23,8 @@
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.
-//! - A supervised node gives up only if it was removed, its configuration or state file is unusable, or it is the only server and has
-//!   failed.
+//! - Once it has started, a supervised node gives up only if it was removed, its configuration or state file is unusable, or it is the only
+//!   server and has failed.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -190,15 +190,16 @@ struct Supervisor<'a> {
     control: &'a Control,
     outputs: &'a Outputs,
     started: &'a mut Started,
-    /// Cancelled when the start has to stop waiting for other nodes.
+    /// Cancelled when the start has to stop waiting for other nodes: the host stops the node, or an unsupervised node reaches its start
+    /// timeout.
     late: CancellationToken,
     security: Security,
     /// Whether the node's address is detected instead of configured.
     detects_address: bool,
     /// Whether the node has followed a change of its address.
     has_moved: bool,
-    /// Whether to check after the next join for a [`Succession`]: whether this node has started on the machine of a server, and is to vote
-    /// in its place. Set during the first start, and when the node has lost its directory or its server's data.
+    /// Whether to check for a [`Succession`] after the next join. One is due if this node has started on the machine of a server, and is to
+    /// vote in its place. The flag is set during the first start, and when the node has lost its directory or its server's data.
     needs_succession_check: bool,
     health_port: Option<Serving>,
     /// The local endpoint, and the value of `security.own_key` when it was opened.
@@ -293,12 +294,12 @@ impl Supervisor<'_> {
         }
     }
 
-    /// The node's address, unless it is configured.
+    /// The node's detected address, or `None` if its address is configured.
     fn detected_address(&self) -> Option<IpAddr> {
         if self.detects_address { self.config.advertise_ip } else { None }
     }
 
-    /// Ends the role, so that the node starts again at its new address.
+    /// Ends the role, so that the node starts again at its new address. An unsupervised node that has completed its start fails instead.
     async fn move_to(&mut self, ip: IpAddr) -> RoleEnd {
         if !self.control.is_supervised && !self.is_host_waiting() {
             return RoleEnd::Failed(Error::Failed(format!("the address of this machine has changed to {ip}: start the node again")));
@@ -430,8 +431,8 @@ impl Supervisor<'_> {
     async fn join(&mut self, parts: &mut NodeParts, config: &EmbedConfig) -> Result<Option<RoleEnd>> {
         let node = parts.node.clone();
         let mut self_restore = SelfRestore::new(&node, config, parts.dir.clone());
-        // With `KV_RESTORE=auto`, `self_restore` restores a cluster from the backup store when the bootstrap asks for that. Its `run`
-        // returns `Ok` only if the backup store has changed since that restore.
+        // With `KV_RESTORE=auto`, `self_restore` restores a cluster from the backup store when the bootstrap asks for that. An `Ok` from
+        // its `run` does not report that restore: it means that the backup store has changed since.
         let mut has_store_changed = false;
         let mut moved = None;
         tokio::select! {
@@ -480,7 +481,8 @@ impl Supervisor<'_> {
             // A server that listens on loopback has the endpoint's address, and serves in its place while it runs.
             if parts.server.is_none() || !endpoint::is_taken_by_server(&self.config) {
                 match self.open_endpoint().await {
-                    // The error is fatal only during the first start, and even then not if the node's server is down.
+                    // The error is fatal during the first start, unless the node is a server whose member is down. Otherwise it is only
+                    // logged.
                     Err(err) if self.is_host_waiting() && (node.role() == Role::Client || parts.server.is_some()) => return Err(err),
                     opened => node.log_failure("open the local etcd endpoint", opened),
                 }
@@ -538,7 +540,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Acts on a recorded departure, and on the server's failure if there is one. Returns `None` if the node keeps serving.
+    /// Acts on a recorded departure, and on the server's failure if there is one. Returns `None` if the node stays in its role, possibly
+    /// with its server closed.
     async fn handle_failure(&self, parts: &mut NodeParts, node: &NodeContext, failure: Option<Error>) -> Result<Option<RoleEnd>> {
         let control = self.control;
         let outputs = self.outputs;
@@ -597,11 +600,11 @@ impl Supervisor<'_> {
     }
 
     /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
-    /// records a departure.
+    /// records a departure. (This answer is unrelated to the verdict between two clusters.)
     ///
     /// That task records `Departure::Outdated` only while `set_outdated(true)` is in effect. An answer after the wait thus does not count,
-    /// because an operator may have put the data back by then. An unsupervised node never sets the flag, so it departs only if its server
-    /// was replaced.
+    /// because an operator may have put the data back by then. An unsupervised node never sets the flag, so it departs as `Outdated` only
+    /// if its member was also removed.
     async fn wait_for_verdict(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);
@@ -609,7 +612,8 @@ impl Supervisor<'_> {
         node.server.set_outdated(false);
 
         let is_replaced = *departure.borrow() == Some(Departure::Replaced);
-        // The data is outdated even if the member was removed too. Departing as `Outdated` keeps the data from ever being deleted.
+        // The data is outdated even if the member was removed too. `Outdated` overrides `Replaced`, and keeps the data from ever being
+        // deleted.
         if is_replaced {
             node.depart(Departure::Outdated);
         }
@@ -677,8 +681,8 @@ impl Supervisor<'_> {
         self.control.is_supervised && (has_others || is_abandoned || is_temporary) && !is_fatal_mistake
     }
 
-    /// Persists the reason that the node cannot continue in its role. If no departure is recorded, the reason is that its member was
-    /// removed.
+    /// Stores the departure, and returns how the role ends. If no departure is recorded, the node's member was removed, so it departs as
+    /// `Replaced`.
     async fn depart(&self, node: &NodeContext) -> Result<RoleEnd> {
         // An unsupervised node can change its role only during its first start. After that it fails instead.
         let changes_role = self.control.is_supervised || self.is_host_waiting();

@@ -166,13 +166,12 @@ impl BackgroundWriter {
         Ok(BackgroundWriter { shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Whether the disk was full at the last write, or has no room for more changes beside the storage's reserve.
+    /// Whether the disk is full: the thread has found it so, or later writes are estimated to have used up the room outside the reserve.
     pub fn is_full(&self) -> bool {
         self.is_measured_full() || self.shared.is_room_used_up.load(Ordering::Relaxed)
     }
 
-    /// Like [`is_full`](Self::is_full), but only by the thread's last measurement. It ignores the estimate of how much room later writes
-    /// have used.
+    /// Like [`is_full`](Self::is_full), but only by the thread's last measurement. It ignores later writes.
     pub fn is_measured_full(&self) -> bool {
         self.shared.full.load(Ordering::Relaxed)
     }
@@ -188,8 +187,8 @@ impl BackgroundWriter {
         lock(&self.shared.requests).log_bytes = Some(bytes);
     }
 
-    /// Admits a write of `bytes` to the log, or returns how long the write has to wait at the present rate. With `is_following`, the member
-    /// is paced as a follower, which tolerates twice as many unwritten bytes as a leader.
+    /// Admits a write of `bytes` to the log, or returns as `Err` how long the write has to wait at the present rate. With `is_following`,
+    /// the member is paced as a follower, which tolerates twice as many unwritten bytes as a leader.
     pub fn admit(&self, bytes: u64, is_following: bool) -> Result<(), Duration> {
         if self.shared.current.get().history().appended_bytes() >= self.shared.appended_max.load(Ordering::Relaxed) {
             self.shared.is_room_used_up.store(true, Ordering::Relaxed);
@@ -242,7 +241,7 @@ impl BackgroundWriter {
         Debt::ALL.map(|debt| (debt, controller.debt(debt), controller.limit(debt)))
     }
 
-    /// The bytes a second that writes are limited to, if any, and the total time for which they were delayed.
+    /// The limit on writes in bytes per second, if any, and the total time for which writes were delayed.
     pub fn pacing(&self) -> (Option<f64>, Duration) {
         let controller = self.shared.controller();
         (controller.write_rate(), controller.delayed())
@@ -317,7 +316,8 @@ impl BackgroundWriter {
         self.shared.skip_last_write.store(true, Ordering::Relaxed);
     }
 
-    /// Writes and syncs everything, and joins the thread. Blocks, so it must not be called from async code.
+    /// Writes and syncs everything (unless [`skip_last_write`](Self::skip_last_write) was called), and joins the thread. Blocks, so it must
+    /// not be called from async code.
     pub fn stop(&self) {
         lock(&self.shared.requests).stop = true;
         self.shared.notify();

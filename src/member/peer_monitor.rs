@@ -15,8 +15,8 @@ use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 use crate::util::sync::lock;
 
-/// The time between two pings, each of which goes to the next peer. A peer refuses the ping of a removed member, which thus learns of its
-/// removal.
+/// The time between two pings. Each ping goes to one peer, in rotation. A peer refuses the ping of a removed member, which thus learns of
+/// its removal.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The largest clock difference between two members that causes no warning, as in etcd.
@@ -37,8 +37,9 @@ pub(crate) fn wall_clock_ms() -> Option<i64> {
     i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok()
 }
 
-/// How far another member's clock is ahead at least; negative if it is behind. The other member read its clock (`theirs`) between the local
-/// times `asked` and `answered`. Only the distance from that span counts, so a slow response is never mistaken for drift.
+/// The smallest clock difference that explains another member's response: positive if its clock is ahead, negative if it is behind. The
+/// other member read its clock (`theirs`) between the local times `asked` and `answered`. Only the distance from that span counts, so a
+/// slow response is never mistaken for drift.
 pub(crate) fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
     // This member's clock may have been set back meanwhile.
     theirs.saturating_sub(theirs.clamp(asked.min(answered), asked.max(answered)))
@@ -49,7 +50,8 @@ pub(crate) fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
 struct DriftWarnings(BTreeMap<u64, (i64, Instant)>);
 
 impl DriftWarnings {
-    /// Whether to log this drift now: it is too large, and no similar drift of this member was logged within [`DRIFT_REMINDER`].
+    /// Whether to log this drift now: it is too large, and no similar drift of this member was logged within [`DRIFT_REMINDER`]. If so,
+    /// records the drift as logged.
     fn admit(&mut self, id: u64, drift_ms: i64) -> bool {
         self.0.retain(|_, (_, at)| at.elapsed() < DRIFT_REMINDER);
         let is_known = self.0.get(&id).is_some_and(|(logged, _)| logged.abs_diff(drift_ms) <= DRIFT_MAX_MS);
@@ -80,8 +82,8 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
     loop {
-        // Sleep while there are no peers. `joined` means that this member was added to an existing cluster, rather than bootstrapping one.
-        // Such a member keeps polling instead, because it may have been removed before it learned of any peer.
+        // A member that has bootstrapped its cluster sleeps while it has no peers. One that was added to an existing cluster (`joined`)
+        // keeps polling, because it may have been removed before it learned of any peer.
         if !ctx.identity.joined {
             ctx.leadership.peers().await;
         }
@@ -93,9 +95,9 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
         let others = || membership.nodes().filter(|(id, _)| **id != ctx.id());
         // Take the member with the next higher id, and wrap around after the last.
         let Some((&id, member)) = others().find(|(id, _)| **id > last_pinged).or_else(|| others().next()) else {
-            // There is no member to ping. A member that was removed before it received any entries knows only its configured peers, so ask
-            // those. The last remaining member of a cluster, which is in its own membership, does not ask, because another node may have
-            // taken over a removed member's address.
+            // There is no member to ping. If this member has joined but is not in its own membership, it may have been removed before it
+            // received any entries, so ask its configured peers. The last remaining member of a cluster does not ask: another node may have
+            // taken over the address of a removed peer.
             if ctx.identity.joined
                 && membership.get_node(&ctx.id()).is_none()
                 && let Some(url) = initial_peers.next()
@@ -137,7 +139,8 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
     }
 }
 
-/// Whether the member at this URL belongs to this cluster, has read its member list linearizably (`newest`), and does not list this member.
+/// Whether the member at this URL confirms this member's removal: it belongs to this cluster, has read its member list linearizably
+/// (`newest`), and does not list this member. False if it does not answer.
 async fn is_removed_at(ctx: &MemberContext, url: &str) -> bool {
     let answer = members_at(url, ctx.network.transport.connector())
         .await

@@ -56,7 +56,7 @@ pub(crate) fn if_usable<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// The last time that the system refused a call, or that a port was at its connection limit. The member's health reports it.
+/// The time and the cause of the last shortage, for the member's health. A port at its connection limit counts as a shortage here.
 #[derive(Debug, Default)]
 pub(crate) struct RecentShortage(Mutex<Option<(Instant, Error)>>);
 

@@ -53,7 +53,7 @@ impl Values {
         Ok(None)
     }
 
-    /// Returns the remaining value, if any, at the end of the body.
+    /// Returns the remaining value, if any, at the end of the body. Call this only after [`next`](Self::next) has returned `None`.
     ///
     /// # Errors
     /// If the body ends in the middle of a value.
@@ -90,7 +90,7 @@ enum Progress {
     EndedBefore,
 }
 
-/// The input that the scanner expects next.
+/// The scanner's position: between tokens, the input that it expects next; otherwise the part of the token that it has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
     /// A top-level value.
@@ -108,7 +108,7 @@ enum State {
     Text,
     /// After a backslash in a string.
     Escape,
-    /// The number of hex digits left in a `\u` escape.
+    /// Inside a `\u` escape, with the number of hex digits left.
     Hex(u8),
     /// The rest of `true`, `false` or `null`, with the number of letters already read.
     Word(&'static str, usize),
@@ -141,6 +141,7 @@ enum Container {
 #[derive(Debug, Default)]
 struct Scanner {
     state: State,
+    /// The arrays and objects that are not closed yet, innermost last.
     open: Vec<Container>,
 }
 

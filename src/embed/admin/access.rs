@@ -20,13 +20,14 @@ use crate::proto::founding::Hello;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
 
-/// How long the names in `JOIN` may take to resolve when there is a deadline. After that they are dialed by name.
+/// How long [`Admin::statuses`] waits for the DNS records of the names in `JOIN`. The names themselves are dialed in any case.
 const QUICK_LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The result of one request in [`Admin::statuses`].
 enum Found {
     /// Peer URLs to ask.
     Nodes(Vec<String>),
+    /// A node's peer URL, and its status document or the reason that it is missing.
     Status(String, Result<Value, String>),
 }
 
@@ -50,7 +51,7 @@ impl Admin {
         let urls: Vec<Url> = voters.into_iter().filter_map(|node| node.who?.client_url.parse().ok()).collect();
 
         // `dialer.tls` is set if the cluster has its own CA, and `is_required` means that even `http` URLs are dialed with TLS. While the
-        // cluster moves to TLS, that is not so yet, but a certificate is needed as soon as any server has an `https` URL.
+        // cluster moves to TLS, `is_required` is still false, but a certificate is needed as soon as any server has an `https` URL.
         if let Some(tls) = &self.dialer.tls
             && (tls.is_required() || urls.iter().any(Url::is_tls))
         {
@@ -62,7 +63,7 @@ impl Admin {
     }
 
     /// The status document of each node, or the reason why it is missing, by peer URL. Asks the nodes in `JOIN`, the node on this machine
-    /// and all servers that they know, concurrently.
+    /// and all servers that they know, concurrently, up to [`ADDRESSES_MAX`] nodes.
     pub(crate) async fn statuses(&self, deadline: Instant) -> Vec<(String, Result<Value, String>)> {
         let mut answers: BTreeMap<String, Result<Value, String>> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
@@ -80,7 +81,8 @@ impl Admin {
                         if answers.len() < ADDRESSES_MAX && !answers.contains_key(&url) {
                             // This placeholder marks the URL as asked, and remains if the deadline passes first.
                             answers.insert(url.clone(), Err("no answer in time".into()));
-                            // A separate request finds further servers, because the status may be delayed by servers that are down.
+                            // A separate request finds further servers, because the node's status may be slow to come if some servers are
+                            // down.
                             requests.push(self.servers_known_to(url.clone()).map(Found::Nodes).boxed_local());
                             requests.push(self.status_of(url.clone()).map(move |answer| Found::Status(url, answer)).boxed_local());
                         }

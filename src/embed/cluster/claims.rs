@@ -1,10 +1,13 @@
-//! The claims of older clusters that have no quorum. Pure logic, with the time as an argument.
+//! Blocks this cluster's writes while a server of an older cluster without a quorum is heard from. Pure logic, with the time as an
+//! argument.
 //!
 //! A server of an older cluster with the same `JOIN` may be the last survivor of the real store, or a machine that was forgotten. This
 //! cluster cannot tell which, so it refuses writes only while it keeps hearing from that server. Such a temporary block is a *claim*; it is
 //! unrelated to a successor's claim in a [recovery](crate::recovery). Nodes pass claims on in their reports, because the server may reach
-//! only some of them. An older cluster with a quorum is stored in the [cluster record](super::record) instead, and blocks the writes until
-//! an operator *dismisses* it with `quorate node resume`.
+//! only some of them.
+//!
+//! An older cluster with a quorum makes no claim. It is stored in the [cluster record](super::record), and its block does not expire. An
+//! operator ends either kind of block by *dismissing* the older cluster with `quorate node resume`.
 //!
 //! # Invariants
 //! - Passing a claim on shortens it, so nodes cannot keep it alive among themselves.
@@ -24,7 +27,7 @@ use crate::util::sync::lock;
 /// How long a claim outlasts the last message of the older cluster's server.
 const LIFETIME: Duration = Duration::from_secs(30);
 
-/// The expiry of each cluster's claim. Clusters beyond [`CLUSTERS_MAX`] are ignored.
+/// The expiry of each claim, by cluster id. While there are [`CLUSTERS_MAX`] claims, those of further clusters are ignored.
 #[derive(Default)]
 pub(in crate::embed) struct Claims(Mutex<BTreeMap<u128, Instant>>);
 
@@ -34,8 +37,8 @@ impl Claims {
         self.extend(now, cluster, LIFETIME);
     }
 
-    /// Called when this node's server starts. Assumes that the clusters which made claims earlier are still running, until they have had
-    /// time to poll this node. A presumed claim does not spread to other nodes: it lasts for [`REQUEST_TIMEOUT`], and
+    /// Called when this node's server starts. Assumes that the `claimants`, the clusters that have made claims before, are still running,
+    /// until they have had time to poll this node. A presumed claim does not spread to other nodes: it lasts for [`REQUEST_TIMEOUT`], and
     /// [`merge`](Self::merge) subtracts that much.
     pub fn presume(&self, now: Instant, claimants: &[bytes::Bytes]) {
         for cluster in claimants.iter().filter_map(|cluster| wire::from_id(cluster)) {
@@ -70,7 +73,7 @@ impl Claims {
         current.map(|(cluster, expiry)| Claim { cluster: wire::id(*cluster), remaining_ms: (*expiry - now).as_millis() as u64 }).collect()
     }
 
-    /// The reason that this cluster refuses writes, if a claim was not dismissed.
+    /// The reason that this cluster refuses writes, if there is an unexpired claim of a cluster that is not `dismissed`.
     pub fn read_only_reason(&self, now: Instant, dismissed: &[bytes::Bytes]) -> Option<String> {
         let claim = self.current(now).into_iter().find(|claim| !dismissed.contains(&claim.cluster))?;
         Some(format!(

@@ -1,10 +1,11 @@
 //! Maintains the *ledger*, the part of the [cluster record](super::record) that tracks issued and revoked certificates.
 //!
-//! *Credentials* are a client certificate that the cluster's CA has issued to an operator. The ledger has an entry for each of them, which
-//! also says whether they are revoked. It also has entries that revoke the certificates of removed nodes. Each node stores a copy of the
+//! *Credentials* are a client certificate that the cluster's CA has issued to an operator. The ledger has an entry for each such
+//! certificate, which says whether it is revoked. Further entries revoke the certificates of removed nodes. Each node stores a copy of the
 //! ledger, and the nodes merge their copies.
 //!
-//! Each CA has a *generation* number, which grows with each rotation.
+//! Each CA has a *generation* number, which grows with each rotation. An entry of credentials records the generation of the CA that issued
+//! them.
 //!
 //! # Invariants
 //! - Merging is commutative and idempotent, and never undoes a revocation.
@@ -60,8 +61,8 @@ impl Record {
             let [valid_from, valid_until, last_created] =
                 [entry.created_ms, entry.expires_ms, last_created_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
             let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
-            // Skip credentials that were renewed. Named credentials are renewed by any with the same name that expire later. Unnamed ones
-            // may belong to unrelated users, so the later ones count as a renewal only if `entry` already needed one when they were issued.
+            // Skip `entry` if it was renewed: if other credentials with the same name expire last. Unnamed credentials may belong to
+            // unrelated users, so they count as a renewal only if they were issued when `entry` was already due for one.
             if last_id != *id && (!entry.name.is_empty() || expiry.needs_renewal(last_created)) {
                 return None;
             }
@@ -117,7 +118,7 @@ impl Ledger {
     }
 
     /// # Errors
-    /// `Failed` if there are `limit` unexpired entries.
+    /// `Failed` if there are at least `limit` unexpired entries.
     pub(in crate::embed) fn check_room(&self, limit: usize, now: SystemTime) -> Result<()> {
         if self.entries.values().filter(|entry| entry.expires_ms >= unix_ms(now)).count() < limit {
             return Ok(());

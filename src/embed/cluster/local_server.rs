@@ -47,6 +47,7 @@ impl LocalServer {
         self.member().is_some_and(|member| member.leadership.has_leader())
     }
 
+    /// Records that the member has started. Resets all other state, except the id.
     pub fn set_member(&self, member: &Arc<Member>) {
         let mut state = lock(&self.0);
         *state = State { id: state.id, member: Arc::downgrade(member), ..State::default() };
@@ -93,9 +94,9 @@ impl LocalServer {
         lock(&self.0).desired_servers = Some(servers);
     }
 
-    /// Whether the member has just failed because the node's directory is too old for it. Unlike [`Failure::Outdated`], this is set only on
-    /// a supervised node, and only while that node waits to hear from the other servers. If they have a leader, the node may move its data
-    /// out of use and become a client.
+    /// Whether the node is waiting to hear from the other servers, after its member has failed with outdated data. If they have a leader,
+    /// the node may set its data aside and become a client. Unlike [`Failure::Outdated`], this flag lasts only for that wait, and is set
+    /// only on a supervised node (one that changes its role by itself).
     pub fn is_outdated(&self) -> bool {
         lock(&self.0).is_outdated
     }

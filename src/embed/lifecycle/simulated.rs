@@ -32,7 +32,7 @@ tokio::task_local! {
 
 /// The machine of a simulated node.
 pub(crate) trait Machine: Send + Sync {
-    /// Sets the node of the current role, with its peer port closed.
+    /// Sets the node that runs on this machine, or `None` when its role has ended. The peer port is closed until [`listen`](Self::listen).
     fn attach(&self, node: Option<SimulatedNode>);
 
     /// Opens the peer port.
@@ -49,7 +49,7 @@ pub(super) fn machine() -> Option<Arc<dyn Machine>> {
     MACHINE.try_with(Arc::clone).ok()
 }
 
-/// Begins a role on the simulated machine, or ends one together with its server.
+/// Stops the simulated machine's server. Then begins the role of `node`, or with `None` ends the current role.
 pub(super) fn attach(node: Option<&Arc<NodeContext>>) {
     if let Some(machine) = machine() {
         machine.stop_server();

@@ -1,6 +1,6 @@
-//! The work of the node that an operator has chosen to recover a cluster: it builds a new cluster from one of its *sources* (its server's
-//! data, a former server's, or a backup), announces the cluster to the other nodes, and makes its first backup. The operator learns of the
-//! sources from a *survey* of the nodes.
+//! The work of the node that an operator has chosen to recover a cluster: it builds a new cluster from one of its *sources* (the data of
+//! its server or of a former server, or a backup), announces the cluster to the other nodes, and makes its first backup. The operator
+//! learns of the sources from a *survey* of the nodes.
 //!
 //! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. All three
 //! are in the node's *record*, outside the Raft log. The new cluster is only *staged* here: written to a subdirectory. The node's lifecycle
@@ -54,7 +54,8 @@ pub(in crate::embed) async fn stage(node: &NodeContext, config: &EmbedConfig, di
     let inherited = inherited_record(node, recovery.ordered_servers.load(Ordering::Relaxed));
     let staging = Arc::new(NodeStaging { config: config.clone(), dir, inherited });
     // Before the new cluster is installed, the rebuilder checks that the old one does not still run, and that no writes of this node's
-    // server would be lost. The `arbiter` knows that server's log, and `profiles` asks the other servers about their clusters.
+    // server would be lost. The `arbiter`, which compares the server's cluster with others, knows that server's log; `profiles` asks the
+    // other servers about their clusters.
     recovery.rebuilder.stage(order, staging, recovery.arbiter(), Box::pin(start_check::profiles(node))).await
 }
 
@@ -105,16 +106,16 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     }
 }
 
-/// If the record has no `origin`, gives it one that lists (in `adopts`) the clusters that the lost cluster had replaced. A node that has
-/// lost its disk, and has met no server since, knows those clusters only from the backup store, which supplies them in `point`.
+/// Records which clusters the lost cluster had replaced (`origin.adopts`), unless the record already has an `origin`. A node that has lost
+/// its disk, and has met no server since, knows those clusters only from the backup store, which supplies them in `point`.
 pub(super) fn with_former_clusters(mut inherited: RecordFile, point: &RestorePoint) -> RecordFile {
     let origin = &mut inherited.record.get_or_insert_default().origin;
     origin.get_or_insert_with(|| Origin { adopts: point.former_clusters.clone(), ..Origin::default() });
     inherited
 }
 
-/// Makes the first backup after this node has rebuilt its cluster. Otherwise the store would have no backup of the new cluster until the
-/// next scheduled time, and a second loss would restore the old cluster and reuse revisions.
+/// Makes the first backup after this node has rebuilt its cluster, retrying until it succeeds. Without this backup, the backup store would
+/// have nothing of the new cluster until the next scheduled time, and a second loss would restore the old cluster and reuse revisions.
 pub(in crate::embed) async fn make_first_backup(node: &NodeContext, backups: &NodeBackups) {
     if !node.record.file().is_backup_due {
         return;

@@ -39,10 +39,11 @@ use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::util::log_limiter::LogLimiter;
 
-/// How often the files are checked for changes that end open connections.
+/// How often the TLS files are checked for a change, after which the certificates of open connections are verified again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The error when a client disconnects during the handshake, as port scanners and load balancers do. Logged only at debug level.
+/// The error when a client closes its connection cleanly during the handshake, as port scanners and load balancers do. Logged only at debug
+/// level.
 const CLIENT_CLOSED: &str = "EOF";
 
 /// Performs the TLS handshakes for the listeners of one *plane*: the client ports, or the peer ports. Clones share all state.
@@ -73,9 +74,9 @@ struct VerifiedChain {
 }
 
 impl VerifiedChain {
-    /// Verifies the chain again if `verifier` is new, and remembers that verifier. The chain is accepted if it is valid at the time of the
-    /// handshake, or now. The first is needed because, as in etcd, a connection outlives the expiry of its certificate. The second is
-    /// needed because a renewed CA may not have been valid yet at the handshake.
+    /// Verifies the chain again if `verifier` is new, and remembers that verifier. The chain is accepted if it was valid at the handshake,
+    /// because a connection outlives the expiry of its certificate, as in etcd. It is also accepted if it is valid now, because a renewed
+    /// CA may not have been valid yet at the handshake.
     fn is_accepted_by(&mut self, verifier: &Arc<ClientVerifier>) -> bool {
         let is_unchanged = Arc::ptr_eq(&std::mem::replace(&mut self.verifier, verifier.clone()), verifier);
         let Some((leaf, intermediates)) = self.certificates.split_first() else { return false };
@@ -85,7 +86,7 @@ impl VerifiedChain {
 
 /// The failure of a handshake.
 struct Failure {
-    /// `None` if the client has disconnected.
+    /// The reason under which the failure is counted. `None` if the client has disconnected, which is not counted.
     reason: Option<CloseReason>,
     error: String,
 }
@@ -176,8 +177,8 @@ impl Acceptor {
         &self.0.workers
     }
 
-    /// Performs the handshake. On failure, logs the error, counts it in `closed`, and returns `None`. `free` returns how many more
-    /// connections the port would admit; the timeout is shorter when the port is nearly full.
+    /// Performs the handshake. On failure, logs the error, counts it in `closed` unless the client has disconnected, and returns `None`.
+    /// `free` returns how many more connections the port would admit; the timeout is shorter when the port is nearly full.
     pub async fn accept(
         &self,
         stream: Either<TcpStream, UnixStream>,
@@ -241,7 +242,7 @@ impl Acceptor {
         }
     }
 
-    /// Negotiates TLS. If the client has presented a certificate, then checks the client's address where that is required, registers the
+    /// Negotiates TLS. If the client has presented a certificate, this also checks the client's address (if required), registers the
     /// connection, and attaches the certificate to the socket.
     async fn handshake(
         &self,

@@ -57,7 +57,8 @@ impl Survey<'_> {
         let is_store_ambiguous = backups().any(is_own) && !backups().all(is_own);
 
         // `has_quorum` means that `kept` is the most up-to-date server of a cluster with a quorum. `is_serving` adds that this cluster has
-        // not diverged from another. `Keep` commits the decision in that cluster, and `Rebuild` builds a new cluster from `kept`.
+        // not diverged from another. With `Action::None`, nothing needs doing. `Keep` commits the decision in that cluster, and `Rebuild`
+        // builds a new cluster from `kept`.
         match kept.has_quorum {
             true if kept.is_serving && all_join && !is_store_ambiguous => Action::None,
             true => Action::Keep,
@@ -84,8 +85,8 @@ impl Survey<'_> {
             self.add_claim(&mut decided, claim, kept);
         }
 
-        // A rebuilt cluster has a new timeline, which forks from that of its source. A cluster that is kept in place needs no fork from
-        // itself.
+        // A cluster with a quorum is kept in place, and needs no fork from its own timeline. A rebuilt cluster does need that fork, because
+        // it begins a new timeline.
         if kept.has_quorum {
             decided.retain(|fork| !kept.log_summary.is_on(fork.cluster_id, fork.timeline));
         }
@@ -102,22 +103,22 @@ impl Survey<'_> {
     /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // A candidate's `source` is where its data lies. `is_reported` marks data that a server set aside on joining a successor cluster,
-        // whose health warns that it lacks the last writes of that data. If the operator keeps such data, the rebuilt cluster has those
-        // writes. But the set-aside directory remains, and the warning ends only once the fork from its timeline has `Consent::All`. So the
-        // kept data itself counts as given up.
+        // A special case: the operator keeps data that a server set aside on joining a successor cluster. `is_reported` means that the
+        // successor's health warns of lacking this data's last writes. The rebuilt cluster will have those writes, but the set-aside
+        // directory remains, and the warning ends only once the fork from its timeline has `Consent::All`. So the kept data itself counts
+        // as given up.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
 
         // With several sides, the operator has chosen against the heads of the other sides, and against all else that `kept` does not
-        // cover. The heads need their own test, because a reported source can head a side even though `kept` covers it.
+        // cover. The heads need their own test, because data with `is_reported` can head a side even though `kept` covers it.
         let heads_other_side = self.sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
         self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
     }
 
-    /// Adds `claim` to `decided`, unless `decided` already has a fork from the claimed timeline. A claim on [`ANY_TIMELINE`] is matched by
-    /// any fork from its cluster.
+    /// Adds a fork for `claim` to `decided`, unless one is there already, or the kept side has one and no node of the claimed cluster has
+    /// answered. Forks match by cluster and timeline; a claim on [`ANY_TIMELINE`] matches any fork from its cluster.
     fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
         let Fork { cluster_id, timeline, revision, .. } = *claim;
         let is_in =
@@ -138,8 +139,8 @@ impl Survey<'_> {
         }
     }
 
-    /// The last signs of life, in the backup store, of the timelines that must no longer write to it. A cluster whose majority answers is
-    /// known to run, and is left out.
+    /// The watermarks of the timelines that must have stopped writing to the backup store. A cluster whose majority answers is known to
+    /// run, and is left out.
     fn watermarks(&self) -> Vec<Watermark> {
         let is_known_to_run = |id: u64| self.participants.iter().any(|it| it.is_in_majority && it.cluster_id == id);
         self.candidates.iter().filter_map(|it| it.source.watermark).filter(|watermark| !is_known_to_run(watermark.cluster_id)).collect()

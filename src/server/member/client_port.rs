@@ -45,7 +45,8 @@ impl ClientPort {
         self.limits.get_or_init(create).clone()
     }
 
-    /// Sends all further requests to `app`, also those on open connections. Opens the port if it is closed.
+    /// Sends all further requests to `app`, also those on open connections. Opens the port if it is closed; only then are `tls` and
+    /// `limits` used.
     ///
     /// # Errors
     /// `Io`.
@@ -64,7 +65,7 @@ impl ClientPort {
         Ok(())
     }
 
-    /// Keeps the port and its connections open until the next server takes it over.
+    /// Makes [`close`](Self::close) leave the port and its connections open, until the next server has taken them over.
     pub fn keep(&self) {
         self.is_kept.store(true, Ordering::Relaxed);
     }
@@ -82,7 +83,7 @@ impl ClientPort {
 
     /// Waits until the port's thread has handled the data and the disconnections that have arrived so far.
     pub async fn catch_up(&self) {
-        // A timer fires only after the sockets were polled. An error means that the thread has ended.
+        // A timer fires only after the sockets were polled. The task fails only if the thread has ended.
         let _ = self.thread.runtime().spawn(async { tokio::time::sleep(std::time::Duration::from_millis(1)).await }).await;
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! A read [charges](Allowance::charge) its work as it goes. When the step's allowance is used up, the charge fails, and the read returns
 //! that error. The scheduler then calls the read again in a turn, and the read continues where it stopped. A read that cannot resume starts
-//! over instead, and [lifts the limit](Allowance::lift_in_turn) so that it finishes within that turn.
+//! over in that turn, and [lifts the limit](Allowance::lift_in_turn) so that it is not interrupted again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -84,7 +84,7 @@ impl Allowance {
     /// removes the limit. Call this before long work that cannot be interrupted at all.
     ///
     /// # Errors
-    /// As [`charge`](Self::charge), in a first step.
+    /// As [`charge`](Self::charge): always in a first step, and otherwise only after a cancellation.
     pub fn require_turn(&self) -> Result<()> {
         self.lift_in_turn();
         self.charge(STEP_WORK)

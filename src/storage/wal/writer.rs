@@ -10,6 +10,7 @@
 //! - The *committed id* identifies Raft's last committed entry. It is not a request: a frame or mark carries it.
 //! - The committed id's *version* grows with each save, and is 0 without an id.
 //! - The *space thread* prepares the next segment.
+//! - To *publish* requests is to record in the shared state that they are durable, and where their entries are on disk.
 //!
 //! # Alternatives
 //! Handing each write to this thread costs a wake-up, but no alternative was clearly faster.
@@ -44,8 +45,8 @@ const FULL_RETRY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 20
 /// A queue whose capacity has grown beyond this many items is freed once it is empty.
 const KEPT_CAPACITY: usize = 64 << 10;
 
-/// The reason that the thread exits early. If `poison` is set, the error becomes the log's fatal error. `poison` is unset if the writer
-/// gives up waiting for space because the log is closing or has already failed; the error then only fails the remaining requests.
+/// The reason that the thread exits early. The error fails the remaining requests. If `poison` is set, it also becomes the log's fatal
+/// error. `poison` is unset only if the writer gives up waiting for space, because the log is closing or has already failed.
 pub(super) struct WriterStop {
     error: Error,
     poison: bool,
@@ -127,8 +128,10 @@ impl LogWriter {
         }
     }
 
-    /// The next task, if there is one. `marked` is the result of [`marked`](Self::marked). `napped` is set once the writer has been idle
-    /// for [`MARK_DELAY`]. Only then is a mark written: if the last frame has none, or if the committed id has changed since its mark.
+    /// The next task, if there is one. Moves the queue into `taken` if that is empty.
+    ///
+    /// `marked` is the committed id's version in the mark after the last frame, or `None` if that frame has no mark. A mark is due if it is
+    /// missing or its version is outdated, but only once the writer has been idle for [`MARK_DELAY`] (`napped`).
     fn next_task(
         state: &mut WalState,
         taken: &mut VecDeque<QueuedWrite>,
@@ -217,7 +220,8 @@ impl LogWriter {
         }
     }
 
-    /// Writes one frame of the taken requests, syncs it, publishes it and runs the callbacks.
+    /// Writes one frame of the taken requests, syncs it, publishes the requests and runs their callbacks. `Ok` does not mean that all were
+    /// written, or any: the rest stay in `taken` for the next flush.
     fn flush(&mut self) -> Result<(), WriterStop> {
         // Each segment ends in a reserve, so that votes, truncations and purges still fit on a full disk. A request's *floor* is the part
         // of the reserve that it must leave free.
@@ -243,7 +247,8 @@ impl LogWriter {
             let checkpoint = LogRecord::checkpoint(&state).encoded_len() + 4 + MAX_OPAQUE_BYTES;
             let need = (SEGMENT_HEADER_LEN + checkpoint) as u64 + FRAME_OVERHEAD + len + floor + MARK_BYTES;
             if !self.rotate(need)? {
-                // There was no switch, because a purge has moved to the front or a simulation cannot wait. The next flush starts over.
+                // There was no switch: a purge is to be written first, or a simulation cannot wait for the segment. The next flush starts
+                // over.
                 return Ok(());
             }
             is_new_segment = true;
@@ -251,8 +256,8 @@ impl LogWriter {
 
         self.buf.begin(self.position.segment.salt, MAX_FRAME_BYTES);
         if is_new_segment {
-            // The checkpoint holds the state before this frame. `writable_committed` returns no id while a request that preceded the id is
-            // unwritten; the checkpoint then repeats the id of the earlier frames.
+            // The checkpoint holds the state before this frame. `writable_committed` returns no id while a request that was queued before
+            // the id was saved is unwritten; the checkpoint then repeats the id of the earlier frames.
             let (committed, version) = self.shared.lock().writable_committed(&self.taken);
             if committed.is_some() {
                 (self.position.written.committed, self.frame_committed) = (committed, version);
@@ -390,9 +395,9 @@ impl LogWriter {
         }
     }
 
-    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. If preparing it has
-    /// failed and a purge is waiting, moves the purge to the front of `taken` instead, and returns `false`: the purge still fits into the
-    /// current segment, and may free space. In a simulation, which cannot block, it also returns `false` instead of waiting.
+    /// Switches to the next segment, which must have at least `need` bytes, once that segment is ready, and returns `true`. If preparing it
+    /// has failed and a purge is waiting, moves the purge to the front of `taken` instead, and returns `false`: the purge still fits into
+    /// the current segment, and may free space. In a simulation, which cannot block, it also returns `false` instead of waiting.
     fn rotate(&mut self, need: u64) -> Result<bool, WriterStop> {
         let mut state = self.shared.lock();
         loop {
@@ -475,7 +480,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Fails the remaining requests.
+    /// Marks the writer as stopped, and fails the remaining requests. `stop` is `None` after a regular close.
     fn end(mut self, stop: Option<WriterStop>) {
         let error = match stop {
             None => Error::Stopped,
@@ -499,8 +504,9 @@ impl LogWriter {
     }
 }
 
-/// Handles a failed write of a frame. On a copy-on-write file system even reserved space can be full; the writer then pauses, and writes
-/// the whole frame again. Any other error is returned.
+/// Handles a failed write of a frame. `Ok` means that the caller is to write the whole frame again: the disk was full, and this call has
+/// paused. On a copy-on-write file system, that can happen even in reserved space. Any other error is returned, as is a full disk in a
+/// simulation, or if the log is closing or has failed.
 fn wait_for_space(shared: &WalShared, error: Error) -> Result<(), WriterStop> {
     if !error.is_disk_full() || shared.is_stepped() {
         return Err(error.into());

@@ -12,7 +12,7 @@ use crate::telemetry::expiry::Expiry;
 /// Returns a node's current notes.
 pub(crate) type NotesSource = Arc<dyn Fn() -> NodeNotes + Send + Sync>;
 
-/// The status details of an embedded node. A standalone member has only some of the warnings.
+/// The status details that come from outside the member. Most apply only to an embedded node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeNotes {
     /// The cluster id that the nodes agreed on at bootstrap.
@@ -24,9 +24,9 @@ pub(crate) struct NodeNotes {
     pub warnings: Vec<NodeWarning>,
     /// The member id of a silent server that the cluster does not need; 0 if there is none.
     pub surplus_member: u64,
-    /// The member id of a new server that has stopped making progress with the data; 0 if there is none.
+    /// The member id of a new server that has stopped making progress in receiving the data; 0 if there is none.
     pub stalled_member: u64,
-    /// Whether the node's client avoids the server in this process.
+    /// Whether the node's client sends its calls to other servers, instead of the one in this process.
     pub uses_other_servers: bool,
     /// Whether the node belongs to a cluster, but has yet to finish the first health probe, which tells whether the store is available.
     pub is_starting: bool,
@@ -35,7 +35,7 @@ pub(crate) struct NodeNotes {
     /// Whether this is a standalone member with `initial-cluster-state` set to `auto`, which rejoins by itself after the loss of its data.
     pub is_auto: bool,
     pub has_backup_store: bool,
-    /// The clients that a server has heard from in the last day. They are filled in only when a whole [`Status`] is collected.
+    /// The client nodes that a server has heard from in the last day. They are filled in only when a whole [`Status`] is collected.
     pub clients: Option<Clients>,
 }
 

@@ -18,8 +18,8 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
     events.iter().map(|event| size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)).sum()
 }
 
-/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. Without `memory-limit`, that part is 256 MiB. The rest is
-/// for one further message of each watch, and for the events of a member in the same process.
+/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. Without `memory-limit`, they may take 256 MiB. The rest
+/// of the limit is for one further message of each watch, and for the events of a member in the same process.
 const POOL_SHARE: usize = 2;
 
 /// The number of copies of a revision's events that a proxy holds at once: as they arrive, as it sends them, and encoded.
@@ -54,9 +54,9 @@ impl Unread {
         }
     }
 
-    /// Whether the events in the pool exceed the limit for unread events (see [`POOL_SHARE`]), and one watch's `bytes` exceed its share:
-    /// that limit divided by the number of `watches`. Only a watch over its share is paused, so that one stalled caller does not slow the
-    /// others.
+    /// Whether a watch with `bytes` of unread events holds too much. Two conditions must hold: the pool's events exceed the limit for
+    /// unread events (see [`POOL_SHARE`]), and `bytes` exceeds that limit divided by the number of `watches`. Only a watch over its share
+    /// is paused, so that one stalled caller does not slow the others.
     pub fn exceeds_share(&self, bytes: usize, watches: usize) -> bool {
         let pool = self.0.pool();
         let bytes_max = pool.limit(Buffer::Events) / POOL_SHARE;
@@ -108,7 +108,8 @@ impl Inbox {
     }
 }
 
-/// The events of the last revision of a fragment, held back because more events of that revision may follow.
+/// The events of a revision that may be incomplete. A server splits a large response into *fragments*, so the events of a fragment's last
+/// revision are held back until it is known that no more follow.
 #[derive(Default)]
 pub(super) struct Fragments {
     events: Vec<WatchEvent>,

@@ -1,4 +1,4 @@
-//! The acceptor: a node's responses to proposers and to all other nodes.
+//! Answers the requests of other nodes: as a Paxos acceptor while the cluster is being founded, and with this node's cluster afterwards.
 //!
 //! A node is *unbound* until it belongs to a cluster, and *bound* from then on. `Enlisted` is a bound client that was promoted to a server
 //! by an `Enlist` request. The Paxos value, a *decision*, is the id of a new cluster with its founders. `known` is a node's view of its
@@ -14,10 +14,11 @@ impl PaxosNode {
         match &self.state {
             NodeState::Removed { .. } => vec![Effect::Answer(NodeResponse::Removed { who })],
             NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => match request {
-                // `Present` asks for this node's identity, its standing, and its view of the cluster.
+                // `Present` asks for this node's identity, its standing (server, client or enlisted), and its view of the cluster.
                 NodeRequest::Present { .. } => self.present_member(),
                 NodeRequest::Enlist { known, grant } => self.promote(known, grant),
-                // Any other request is answered with this node's cluster. The announcement of another cluster is also a conflict.
+                // Any other request is answered with this node's cluster. If the request announces a different cluster, a conflict is
+                // reported too.
                 _ => {
                     let mut effects = vec![Effect::Answer(NodeResponse::Bound { who, known: known.clone() })];
                     let ours = known.decision.cluster;
@@ -44,7 +45,7 @@ impl PaxosNode {
                 }
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),
                 NodeRequest::Accept { ballot, decision, .. } => self.accept(*ballot, decision),
-                // `Decided` announces a cluster, which this node joins unless one of the next two arms declines. `may_join` is false if the
+                // `Decided` announces a cluster, which this node joins unless this arm or the next declines. `may_join` is false if the
                 // node is restricted to another cluster, or if the announced cluster is read-only because it has found an older one.
                 NodeRequest::Decided { decision } if !self.may_join(decision.cluster) => vec![self.present_unbound()],
                 // A node that has heard of another cluster (in `clusters()`) does not choose between the two, unless it has itself accepted
@@ -71,7 +72,7 @@ impl PaxosNode {
         Effect::Answer(NodeResponse::Unbound { who: self.me.clone(), list: self.list.id, listed, servers })
     }
 
-    /// Phase 1: promises to take part in no lower ballot, unless a higher one was promised.
+    /// Phase 1: promises to take part in no lower ballot, or refuses if a higher one was promised.
     fn prepare(&mut self, ballot: Ballot) -> Vec<Effect> {
         let who = self.me.clone();
         self.yield_to(ballot);

@@ -1,4 +1,4 @@
-//! The keys that sign tokens, and their files.
+//! Reads the keys that sign and verify JWTs from their files. A *method* is a signature algorithm, as named by the option `sign-method`.
 //!
 //! | methods | key | PEM formats |
 //! |---|---|---|
@@ -102,7 +102,8 @@ impl<'a> KeyFile<'a> {
 }
 
 impl Key {
-    /// Reads the key files of a method. `public` and `private` are their paths.
+    /// Reads the key files of a method. `public` and `private` are their paths. HMAC uses only `private`; any other method needs at least
+    /// one of the two.
     ///
     /// # Errors
     /// `Config`, if a key is missing or of the wrong type, or if the two keys do not match.
@@ -219,7 +220,8 @@ impl Scheme {
         fits.then_some(key)
     }
 
-    /// Parses the private key in a file. Some programs omit the public part of a P-256 or P-384 key; `public` is used in that case.
+    /// Parses the private key in a file. Some programs omit the public part of a P-256 or P-384 key; the argument `public` supplies it in
+    /// that case.
     fn signer(self, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
         let der = first_section(file)?;
         match self {

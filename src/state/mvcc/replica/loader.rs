@@ -1,4 +1,6 @@
-//! Builds a [`Replica`] from a *listing*, which is all its key-value pairs as of one revision. The pairs are never held in memory twice.
+//! Builds a [`Replica`] from a *listing*, which is all its key-value pairs as of one revision. The caller [adds](ReplicaLoader::add) the
+//! pages of the listing, has them [sorted](ReplicaLoader::sort), stores the pairs in short [steps](ReplicaLoader::step), and then calls
+//! [`finish`](ReplicaLoader::finish). The pairs are never held in memory twice.
 //!
 //! A listing is sorted by key, and a history by revision, so all pairs have to arrive before the first is stored. Until then each is kept
 //! in its own allocation, which is freed when the pair moves into the history. Call [`ReplicaLoader::add`] and [`ReplicaLoader::step`] on
@@ -33,7 +35,8 @@ pub(crate) struct ReplicaLoader {
 }
 
 impl ReplicaLoader {
-    /// `bytes_max` limits the replica's pairs. Its history and its hash table use the room that they leave.
+    /// `bytes_max` limits the size of the replica's current pairs. The replica's history, and its hash table of the current pairs, may each
+    /// use half of the room that remains.
     ///
     /// # Errors
     /// Fails only if the in-memory history has a bug.
@@ -63,7 +66,8 @@ impl ReplicaLoader {
         Ok(())
     }
 
-    /// Prepares for the steps. This takes long for a large listing, and may run on any thread.
+    /// Sorts the pairs by revision, and sets the hash table's limit. This takes long for a large listing, and may run on any thread. If the
+    /// caller skips it, the first step sorts.
     pub fn sort(&mut self) {
         if !std::mem::replace(&mut self.is_sorted, true) {
             self.pairs.sort_unstable_by_key(|(revision, _)| Reverse(*revision));
@@ -103,7 +107,7 @@ impl ReplicaLoader {
         while self.step()? {}
         let ReplicaLoader { store, current, sizes, .. } = self;
 
-        // The replica has no history before the listing, so it counts as fully compacted there.
+        // The replica has no history before the listing, so record a completed compaction at the listing's revision.
         let mut state = write(&store.state);
         state.revision = revision;
         state.compacted = revision;

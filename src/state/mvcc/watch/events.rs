@@ -1,9 +1,11 @@
-//! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it. A batch for
-//! watchers that are catching up from the history is encoded by the catch-up step that reads it.
+//! A [`Batch`] holds the events of one revision, shared by all their watchers. A batch is either *published*, for a new commit, or read
+//! from the history for watchers that are catching up. A published batch is encoded by the first stream that sends it; any other by the
+//! catch-up step that reads it.
 //!
 //! A batch has two encodings: a plain one, and one with each event's *previous pair*, the key-value pair that the event has replaced. The
-//! second needs reads from the store. If those reads are slow, the batch is *long*, and another thread encodes it. If the result would be
-//! too big to hold, the batch is *large*, and each stream reads its events from the history while it sends them.
+//! second needs reads from the store. If those reads are slow, the batch is *long*, and another thread encodes it. If that encoding, or the
+//! events themselves, cannot be held in memory, the batch is *large*: each stream then reads the events from the history while it sends
+//! them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -100,7 +102,7 @@ impl Batch {
         BATCH_BYTES + self.cost + self.events.len() * EVENT_BYTES
     }
 
-    /// The size of the encoding with previous pairs. It is cached after the first call.
+    /// Computes the size of the encoding with previous pairs, without building it. The size is cached after the first call.
     ///
     /// # Errors
     /// As [`prepare`](Self::prepare).
@@ -118,7 +120,8 @@ impl Batch {
 
     /// The size of the [previous pair](Self::prev). Reads the pair only if the history does not know its size without I/O.
     pub(super) fn prev_size(event: &Event, store: &Store) -> Result<Option<usize>> {
-        // Find the previous pair's record in the index. `check` fails if the revision before the event has been compacted.
+        // Find the previous pair's record in the index. `check` fails if the revision before the event has been compacted. If there is no
+        // record, or its size is not cached, leave the answer to `prev`.
         let before = event.revision.main - 1;
         let found = {
             let state = store.state();
@@ -138,7 +141,7 @@ impl Batch {
         store.before(&event.key, event.revision.main)
     }
 
-    /// Whether the first call of [`body`](Self::body) with previous pairs is expensive.
+    /// Whether [`body`](Self::body) with previous pairs would be expensive. False once that encoding is cached.
     pub(super) fn is_long(&self, store: &Store) -> bool {
         if self.with_prev.get().is_some() {
             return false;
@@ -155,7 +158,8 @@ impl Batch {
     /// short, the batch becomes [large](Self::is_large) instead.
     ///
     /// # Errors
-    /// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. Another call starts over.
+    /// A record cannot be read; or `allowance` is used up, which means that the call has to give way to other reads and be repeated. The
+    /// next call starts over.
     pub fn prepare(&self, store: &Store, allowance: &Allowance) -> Result<()> {
         let _only_one = match self.preparing.try_lock() {
             Ok(guard) => Some(guard),
