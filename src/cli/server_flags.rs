@@ -21,13 +21,12 @@ use crate::config::{
     AutoCompactionMode, ClusterState, Password, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration, parse_endpoints,
 };
 
-// The reasons that `UNUSED_FLAGS` gives for not using a flag. Despite its name, `REJECTED` is for an accepted flag: the flag only tunes a
-// feature whose main flag is rejected.
+// The reasons that `UNUSED_FLAGS` gives for not using a flag.
 const DISCOVERY: &str = "v2 discovery is not supported; use discovery-endpoints or discovery-srv, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
 const BACKEND: &str = "the storage engine has no such setting";
 const ALWAYS: &str = "this is always enabled";
-const REJECTED: &str = "it only tunes an unsupported feature";
+const TUNES_UNSUPPORTED: &str = "it only tunes an unsupported feature";
 const OBSOLETE: &str = "etcd ignores it, too";
 
 /// A flag that is an instruction rather than a setting.
@@ -69,7 +68,8 @@ const LOG_LEVELS: &[(&str, LogLevel)] = &[
 /// and finally `field = parser`.
 #[rustfmt::skip]
 pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
-    command("config-file", Text, "Path of a YAML or JSON configuration file. If set, all other flags and ETCD_ variables are ignored."),
+    command("config-file", Text,
+        "Path of a YAML or JSON configuration file. If set, all other flags and ETCD_ variables are ignored, except the root password."),
     command("version", Bool, "Print the versions and exit."),
 
     set!(MEMBER, "name", Text, "default", "Human-readable name of this member.", config.name = text),
@@ -208,15 +208,15 @@ pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
         "disable-log-sampling";
     Accepted("all metrics are always exported"), Text, "basic": "metrics";
     Accepted("defragmentation never stops the service"), Bool, "false": "experimental-stop-grpc-service-on-defrag";
-    Accepted(REJECTED), Text, "": "discovery-proxy" "v2-deprecation";
-    Accepted(REJECTED), Text, "exit": "discovery-fallback";
+    Accepted(TUNES_UNSUPPORTED), Text, "": "discovery-proxy" "v2-deprecation";
+    Accepted(TUNES_UNSUPPORTED), Text, "exit": "discovery-fallback";
     Accepted("the discovery connection is short-lived"), Time, "2s": "discovery-keepalive-time";
     Accepted("the discovery connection is short-lived"), Time, "6s": "discovery-keepalive-timeout";
     Accepted("the endpoint's URL scheme selects TLS"), Bool, "true": "discovery-insecure-transport";
-    Accepted(REJECTED), Number, "0": "proxy-read-timeout";
-    Accepted(REJECTED), Number, "1000": "proxy-dial-timeout";
-    Accepted(REJECTED), Number, "5000": "proxy-failure-wait" "proxy-write-timeout";
-    Accepted(REJECTED), Number, "30000": "proxy-refresh-interval";
+    Accepted(TUNES_UNSUPPORTED), Number, "0": "proxy-read-timeout";
+    Accepted(TUNES_UNSUPPORTED), Number, "1000": "proxy-dial-timeout";
+    Accepted(TUNES_UNSUPPORTED), Number, "5000": "proxy-failure-wait" "proxy-write-timeout";
+    Accepted(TUNES_UNSUPPORTED), Number, "30000": "proxy-refresh-interval";
     Accepted(OBSOLETE), Any, "": "cluster-active-size" "cluster-remove-delay" "cluster-sync-interval" "config" "force" "max-result-buffer"
         "max-retry-attempts" "peer-heartbeat-interval" "peer-election-timeout" "retry-interval" "snapshot" "v" "vv";
 
