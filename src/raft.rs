@@ -1,4 +1,4 @@
-//! Consensus: openraft, with our types of entries, members and votes.
+//! Consensus, built on openraft. This file defines the types of entries, members and votes with which openraft runs, and their encodings.
 //!
 //! Requests enter as a [`Proposal`] and return as a [`Reply`]. The `member` module also uses openraft directly, for elections,
 //! leadership and membership changes.
@@ -163,12 +163,12 @@ pub(crate) type Outcome = Result<Reply, ApplyError>;
 type StoredChange = (Vec<u8>, Option<Bytes>);
 
 /// The response to a command, in the form in which a leader returns it to another member. Its header contains only the revision. The
-/// variants `Refused`, `NotLeader` and `Unknown` occur only in messages between members. The applier reports errors through [`Outcome`]
-/// instead.
+/// variants `Refused`, `NotLeader` and `Unknown` occur only in messages between members. The applier reports an error as the `Err` of this
+/// module's [`Outcome`], which is not the protobuf enum of the same name.
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
-/// The reply to a command that has nothing to return, such as a change to the users or to the timeline. It reuses an existing empty
-/// variant, because a new one would break programs that match the enum exhaustively.
+/// The reply to a command that has nothing to return, such as a change to the users or to the timeline. It reuses an empty variant of
+/// [`Reply`], because a new variant would break programs that match that enum exhaustively.
 pub(crate) const DONE: Reply = Reply::MemberAttributes(crate::proto::peer::Nothing {});
 
 /// Called once with the result of a proposal, on the task in which openraft completes the proposal.

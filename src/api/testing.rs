@@ -200,6 +200,7 @@ pub struct TestServer {
     pub serving: Serving,
 }
 
+/// Routes the gRPC methods to the handlers above, and serves the HTTP endpoints from `state`.
 pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
     let stop = state.stop.clone();
     let router = Router::new(LIMIT, SLOW, metrics.clone())
@@ -311,6 +312,7 @@ pub fn request(path: &str) -> http::request::Builder {
     Request::post(format!("http://x{path}")).header("content-type", "application/grpc").header("te", "trailers")
 }
 
+/// Encodes a message with gRPC's prefix: a flag for no compression, and the length.
 pub fn message(message: &impl prost::Message) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u8(0);
@@ -335,12 +337,14 @@ impl Answer {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
+    /// The gRPC status code and message. The code is -1 if there is none.
     pub fn status(&self) -> (i32, &str) {
         (self.header("grpc-status").parse().unwrap_or(-1), self.header("grpc-message"))
     }
 }
 
-/// Sends a request with a body in the given frames.
+/// Sends a request with a body in the given frames, and reads the whole response. The last frame ends the request, so without any frame it
+/// stays open.
 pub async fn post(send: &SendRequest<Bytes>, request: http::request::Builder, frames: Vec<Bytes>) -> Result<Answer, h2::Error> {
     let mut send = send.clone().ready().await?;
     let (response, mut stream) = send.send_request(request.body(()).unwrap(), false)?;

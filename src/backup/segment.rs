@@ -1,4 +1,5 @@
-//! A segment of the shipped log: consecutive committed entries, in one object. This is a pure codec.
+//! Encodes and decodes a *segment* of a continuous backup: consecutive committed entries of the Raft log, in one object of the backup
+//! store. This module does no I/O.
 //!
 //! # Layout
 //! All numbers are little-endian.
@@ -38,6 +39,7 @@ pub(super) type TimelineKey = (u64, u64);
 /// A segment's place in its timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Span {
+    /// The log indexes of the first and the last entry.
     pub first: u64,
     pub last: u64,
     /// The term of the last entry.
@@ -119,7 +121,7 @@ impl Segment {
     /// Verifies and decodes a segment. The payloads are slices of `bytes`. Errors name `path`.
     ///
     /// # Errors
-    /// `Format` if a newer release has written it; otherwise `Corrupt`.
+    /// `Format` if the segment has another format version, as from a newer release; `Corrupt` if it is damaged.
     pub fn decode(mut bytes: Bytes, path: &Path) -> Result<Segment> {
         let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: None, what: what.into() };
         if bytes.len() < HEADER_BYTES + size_of::<u32>() || !bytes.starts_with(MAGIC) {

@@ -128,7 +128,8 @@ fn options() -> serde_saphyr::Options {
     }
 }
 
-/// Only [`plain_entries`] passes a whole file to the parser, and so refuses a second document. [`assignments`] cuts that document off.
+/// Converts the parser's error. Only [`plain_entries`] can get the error for a second document, because [`assignments`] cuts that document
+/// off before parsing.
 fn parse_error(error: serde_saphyr::Error) -> Error {
     Error::Config(match error {
         serde_saphyr::Error::MultipleDocuments { .. } => {
@@ -217,7 +218,8 @@ fn scalar(value: Value) -> Option<String> {
     }
 }
 
-/// Adds the assignment for the key named `source`. `flag` is the result of [`server_flags::find`]; if it is `None`, adds a warning instead.
+/// Adds the assignment for the key named `source`. `flag` has the key's flag, and whether the key is its deprecated name. If `flag` is
+/// `None`, adds a warning instead.
 fn push(
     flag: Option<(&'static Flag<ServerSettings>, bool)>,
     source: String,
@@ -246,7 +248,7 @@ fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String
     const EXACT_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
     let is_integer = |number: &Number| number.is_i64() || number.is_u64();
     // For each kind, the accepted forms come before the arm that takes all other values. An `Amount` is a quantity such as `5m` or `1000`,
-    // and `Any` is the kind of a flag that etcd ignores too.
+    // and `Any` is for a flag that both quorate and etcd ignore.
     let text = match (kind, value) {
         (_, Value::Null) => return Ok(None),
         (_, Value::String(text)) if text.is_empty() => return Ok(None),

@@ -12,9 +12,9 @@ use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeR
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the key may not have been written"]
 pub enum Swap {
-    /// The key was written at this revision.
+    /// The condition was true, and the put or delete was executed.
     Done {
-        /// The revision: the new `mod_revision` of a key that was put.
+        /// The store's revision after the write. For a put, this is the key's new `mod_revision`.
         revision: i64,
     },
     /// The condition was false, and nothing was changed.
@@ -25,7 +25,7 @@ pub enum Swap {
 }
 
 impl Swap {
-    /// Whether the key was written.
+    /// Whether the put or delete was executed.
     pub fn is_done(&self) -> bool {
         matches!(self, Swap::Done { .. })
     }
@@ -89,7 +89,7 @@ impl Client {
         self.swap(key.clone(), Compare::mod_revision_is(key, mod_revision), request.into()).await
     }
 
-    /// Deletes a key if its `mod_revision` equals the given one.
+    /// Deletes a key if its `mod_revision` equals the given one. With 0, a missing key gives `Done`, although nothing is deleted.
     ///
     /// # Errors
     /// As [`put`](Self::put).

@@ -222,7 +222,8 @@ impl Admin {
         self.send_to_server(&Request::Change(change)).await.map(drop)
     }
 
-    /// Replaces the names and ids of listed nodes by their addresses. Other entries are left for the server to resolve.
+    /// Replaces each entry that is the name or id of a node in [`nodes`](Self::nodes) by that node's address. Other entries are left for
+    /// the server to resolve.
     async fn replace_names(&self, entries: &mut [String]) -> Result<()> {
         let is_address = |entry: &String| entry.contains(':') || entry.parse::<IpAddr>().is_ok();
         if entries.iter().all(is_address) {
@@ -252,7 +253,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Lists the servers, and all clients that a server has heard from since its start. Servers come first. Needs no quorum.
+    /// Lists the servers, and the clients that the answering server has heard from since its start, unless they have been silent for a day.
+    /// Servers come first. Needs no quorum.
     ///
     /// # Errors
     /// See [`Admin`].
@@ -458,8 +460,8 @@ fn pending(listed: &ListedNode) -> Option<String> {
 async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Request) -> Result<Outcome> {
     let (request, command) = match request.clone() {
         Request::Change(order) => (NodeRequest::Order { ticket, order }, None),
-        // A command travels in the extension (the optional fields) of a `Present`. A release that predates commands ignores the extension,
-        // and responds without an outcome.
+        // A command travels in the extension (the optional fields) of a second `Present`. A release that predates commands ignores the
+        // extension, and responds without an outcome.
         Request::Command(kind) => (NodeRequest::Present { from: None }, Some(Command { ticket: wire::id(ticket), kind: Some(kind) })),
     };
     let reply = client.exchange(REQUEST_TIMEOUT, Some(to), &request, Extension { command, ..Extension::default() }).await;

@@ -106,7 +106,8 @@ impl EtcdDirectory {
     /// Locks a directory and scans its WAL. `wal_dir` and `max_learners` are the values of etcd's `--wal-dir` and `--max-learners`.
     ///
     /// # Errors
-    /// `Locked` while etcd is running; `Format` if the WAL is missing; `Corrupt` if a file is damaged; `Io`.
+    /// `Locked` while etcd is running; `Format` if the WAL is missing, or the directory is already quorate's; `Corrupt` if a file is
+    /// damaged; `Io`.
     pub fn open(path: &Path, wal_dir: Option<&Path>, max_learners: usize) -> Result<EtcdDirectory> {
         if matches!(dir::identity_in(&path.join(MEMBER)), Ok(Some(_))) {
             return Err(Error::Format { path: path.to_owned(), what: "this is already a data directory of quorate".into() });
@@ -173,7 +174,7 @@ impl EtcdDirectory {
     /// `configured` has the ids in Raft's configuration according to the database, which etcd stores apart from its member list.
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
-        // etcd uses the v2 store's member list up to 3.5. That happens to be `OLDEST`, the oldest supported version.
+        // etcd uses the v2 store's member list up to 3.5. `OLDEST` stands for 3.5 here, and not for the oldest supported version.
         let mut store = None;
         if self.version.is_none_or(|version| version <= OLDEST) {
             match V2Store::load(&snap_dir, &self.log, self.max_learners) {
@@ -185,7 +186,8 @@ impl EtcdDirectory {
         }
 
         // The v2 store's member list (`listed`) takes precedence over the database's, which `applied_members` still holds. But the store is
-        // rebuilt from the WAL, so it cannot be trusted if the WAL lacks entries of the database and the two lists differ.
+        // rebuilt from the WAL. If the WAL lacks entries of the database and the two lists differ, still take the store's list, but record
+        // a dispute, which keeps the member from staying in its cluster.
         if let Some(listed) = store.as_ref().map(|store| &store.members).filter(|listed| !listed.members.is_empty()) {
             let stale: Vec<u64> = self.applied_members.members.keys().filter(|id| !listed.members.contains_key(id)).copied().collect();
             if self.log.is_behind()
@@ -480,8 +482,8 @@ pub(crate) fn linked_log(data_dir: &Path) -> Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Removes the empty database that etcd leaves in a quorate data directory when it is started there by mistake. Backup jobs that copy that
-/// file would save it without an error.
+/// Removes the empty database that etcd leaves in a quorate data directory when it is started there by mistake. Otherwise a backup job that
+/// copies etcd's database would save the empty file, and report success.
 pub(crate) fn remove_stray_database(data_dir: &Path) {
     let path = data_dir.join(DATABASE);
     if !path.exists() {

@@ -2,7 +2,8 @@
 //!
 //! A lagging stream reads the history in steps. The events of each step are then sent by a thread that also serves other requests. If a
 //! hundred streams read at once, a put would wait behind a hundred responses at each stage of its processing, so steps are read one at a
-//! time. Between steps, the queue yields, so that streams on the member's own thread can send. It does not wait for those on other threads.
+//! time. Each *turn* reads the oldest step, and any overdue ones. Between turns, the queue yields, so that streams on the member's own
+//! thread can send. It does not wait for those on other threads.
 //!
 //! ```text
 //! queue a b c     read a | send a, other requests | read b | send b, other requests | ...
@@ -10,10 +11,10 @@
 //! ```
 //!
 //! # Invariants
-//! - Each step has a *due revision*: the store revision up to which the step can wait without its watches falling further behind. Once the
-//!   store reaches that revision, the step is [overdue](PendingStep::is_overdue). An overdue step skips the queue, so that watches can
-//!   catch up with the writers. Catching up then gets more than its fair share of time, which slows the writes that would otherwise outrun
-//!   it. A short step is overdue from the start.
+//! - Each step has a *due revision*: if the step waited beyond it, its watches would fall further behind. Once the store reaches that
+//!   revision, the step is [overdue](PendingStep::is_overdue). An overdue step skips the queue, so that watches can catch up with the
+//!   writers. Catching up then gets more than its fair share of time, which slows the writes that would otherwise outrun it. A step whose
+//!   watches have nearly caught up is overdue from the start.
 //! - The queue holds at most one step per stream. The step of a closed stream is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::runtime::environment;
 use crate::state::mvcc::watch::PendingStep;
 
-/// How long a step may delay the next step when it is slow, for example because of a huge revision or a slow disk.
+/// The longest wait for the reads of one turn. A read may take longer, for example because of a huge revision or a slow disk.
 const TURN_MAX: Duration = Duration::from_millis(5);
 
 /// Queues the catch-up steps of watch streams, to be read in turn.
@@ -59,7 +60,7 @@ async fn read_in_turn(mut arrivals: UnboundedReceiver<PendingStep>, runtime: Han
         }
 
         let reads = waiting.next_turn().into_iter().map(|step| environment::spawn_blocking(&runtime, move || step.read()));
-        // Slower reads continue in the background.
+        // Reads that outlast `TURN_MAX` continue in the background.
         let _ = tokio::time::timeout(TURN_MAX, join_all(reads)).await;
 
         // Lets this thread run its other tasks and poll its sockets.

@@ -1,4 +1,5 @@
-//! A CA with certificates for the members and for a client. On Linux the files are in memory, so a killed process leaves nothing on disk.
+//! Generates the test server's TLS files: a CA, and certificates for the members and for a client. On Linux the files are in memory, so a
+//! killed process leaves nothing on disk.
 
 use std::fs::File;
 
@@ -19,6 +20,7 @@ pub enum TestTls {
 pub(super) struct Certificates {
     pub server: TransportSecurity,
     pub client: TlsFiles,
+    /// Keeps the files open, because the paths in `server` and `client` are valid only that long.
     _files: Vec<(File, TransientPath)>,
 }
 
@@ -55,7 +57,7 @@ impl Certificates {
         };
         let [ca, server_cert, server_key, client_cert, client_key] = generate().map_err(Error::failed)?;
 
-        // A path is valid only while its file is open.
+        // `save` writes a file, keeps it open in `files`, and returns its path.
         let mut files = Vec::new();
         let mut save = |pem: String| {
             let (mut file, transient) = crate::system::transient_file("certificate")?;

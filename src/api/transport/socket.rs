@@ -238,7 +238,7 @@ pub(super) struct ConnectionIo {
     /// The authority filter (`None` once it is no longer needed), and its unread output.
     filter: Option<AuthorityFilter>,
     filtered: BytesMut,
-    /// Limits the wait for the peer to close. It is set once the connection has been shut down for writing.
+    /// Limits the wait for the peer to close. `poll_peer_closed` sets it when that wait begins, after the last write.
     close_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -292,7 +292,8 @@ impl ConnectionIo {
         self.meter.insert(Arc::new(Mutex::new(HeaderMeter::new(held)))).clone()
     }
 
-    /// Starts buffering writes. The caller must flush the buffer whenever the connection's task has nothing more to do.
+    /// Makes h2's flushes do nothing, so that its writes collect in the returned buffer. The caller must flush the buffer whenever the
+    /// connection's task has nothing more to do.
     pub fn gather(&mut self) -> Arc<Mutex<WriteBuffer>> {
         self.is_gathering = true;
         self.out.clone()
@@ -316,7 +317,8 @@ impl ConnectionIo {
         Ok(seen[..len] == PREFACE[..])
     }
 
-    /// Ready when the peer has closed its sending side, and all its bytes have been read. Poll it in the task that reads them.
+    /// Ready when the peer has closed its sending side, and all its bytes have been read. Poll it in the task that reads them, because it
+    /// registers no waker while bytes that were read ahead remain.
     pub fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.sniffed.has_remaining() {
             return Poll::Pending;

@@ -5,7 +5,8 @@
 //! endpoints.
 //!
 //! # Invariants
-//! - Each new connection resolves its name. There is no other lookup, so a name's addresses are unknown until the first connection to it.
+//! - Each new connection resolves its name. The client makes no other lookup, so a name's addresses are unknown until the first connection
+//!   to it. Only the binary's commands look a name up in advance, with `Destination::all_of`.
 //! - A connection goes to its destination's address. If the name no longer has that address, it goes to the name's first address.
 //! - If connecting fails, the client tries the name's addresses of the other IP version. A server without IPv6 is thus reached without
 //!   waiting for a failover. The client also tries the addresses beyond `ADDRESSES_MAX`, which are not destinations themselves.
@@ -26,6 +27,7 @@ const ADDRESSES_MAX: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Destination {
     pub url: Url,
+    /// `None` for the endpoint as a whole. A connection then goes to the name's first address.
     pub address: Option<IpAddr>,
 }
 
@@ -94,7 +96,7 @@ impl AddressBook {
         if current.contains(&destination) { destination } else { current.swap_remove(0) }
     }
 
-    /// Forgets all other endpoints.
+    /// Forgets the addresses of all endpoints except `urls`.
     pub fn retain(&self, urls: &[Url]) {
         lock(&self.0).retain(|url, _| urls.contains(url));
     }

@@ -9,7 +9,7 @@
 //! the copies with `former_servers`.
 //!
 //! # Invariants
-//! - A copy is deleted only after a quorum of the same cluster has replaced this node's server several more times.
+//! - A copy is deleted only after a quorum of the same cluster has replaced this node's server `ASIDE_MAX` more times.
 //! - A copy with a state file may be the last remaining data of its cluster, and is never deleted. Neither is a copy whose identity cannot
 //!   be read.
 //! - The names of the copies sort in the order of their creation, whatever the clock shows.
@@ -50,8 +50,8 @@ pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
 }
 
 /// Turns the staged data, if there is any, into the newest copy, and deletes the copies that it makes obsolete. Returns the new copy.
-/// `logs` is `KV_WAL_DIR`, if set. It then has a staging directory too, and each copy keeps its log in `logs/removed-<time>/`. `server` is
-/// the name of the server's directory within a copy. `node` is the present id of the node.
+/// `logs` is `KV_WAL_DIR`, if set. `logs` then has its own staging directory, and each copy keeps its log in `logs/removed-<time>/`.
+/// `server` is the name of the server's directory within a copy. `node` is the present id of the node.
 pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str, node: NodeId) -> Result<Option<PathBuf>> {
     if !dir.join(STAGING).exists() {
         return Ok(None);
@@ -118,7 +118,8 @@ pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> R
         // Skip a copy whose state file is unreadable. `state` is `None` if the copy has no such file.
         let Some(state) = if_usable(state_file::read(&copy))? else { continue };
         let name = format!("{ASIDE}{time}");
-        // A separate log is named after its node's id, which changes when the node starts over. A state file has the id of that time.
+        // A separate log is named after its node's id, which changes when the node starts over. The copy's state file, if any, has the id
+        // under which the log was written.
         let owner = state.as_ref().map_or(node, |(owner, _)| *owner);
         let wal_dir = logs.map(|logs| logs.join(&name).join(owner.to_string()));
 

@@ -1,4 +1,5 @@
-//! Decides which entries of a long list a waiting node greets (sends `Hello` to), and how often. Pure logic.
+//! Decides which *entries* (addresses) of a long `JOIN` list a node greets while it waits for a cluster, and how often. To *greet* is to
+//! send `Hello`. Pure logic.
 //!
 //! If all nodes greeted each other, the cost of waiting would grow with the square of the fleet. But only a proposer has to hear from all
 //! entries. And if the list is a *pool* (a DNS name for many machines), a bootstrap needs all entries anyway, so it does not matter which
@@ -23,8 +24,8 @@ const WITNESSES: usize = 4;
 /// The first pause between two greetings. It doubles while their outcome stays the same.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// The longest pause is this, multiplied by the list's *stretch* minus one. The stretch is the factor by which timeouts grow with the
-/// list's length. Paxos trusts an answer for more than twice the longest pause, so answers do not expire between greetings.
+/// The longest pause is `PAUSE_PER_STEP * (stretch - 1)`. The *stretch*, at least 1, is the factor by which timeouts grow with the list's
+/// length. Paxos trusts an answer for more than twice the longest pause, so answers do not expire between greetings.
 const PAUSE_PER_STEP: Duration = Duration::from_millis(600);
 
 /// The outcome of the last request to an entry.
@@ -50,6 +51,7 @@ pub(super) struct Greeting {
 }
 
 impl Greeting {
+    /// Records the outcome of a request, and sets the pause before the next greeting.
     pub fn note(&mut self, now: Instant, outcome: Outcome, stretch: u64) {
         let pause = if outcome == self.outcome { 2 * self.pause } else { Duration::ZERO };
         // A short list has a stretch of 1, and so no pause.
@@ -63,7 +65,8 @@ impl Greeting {
     }
 }
 
-/// Whether a node greets each entry of a large pool. `seed` differs between nodes.
+/// For each entry of a large pool, whether this node greets it. A proposer greets all entries. Any other node greets the leading entries,
+/// its witnesses, and the entries at which a cluster has answered. `seed` differs between nodes.
 pub(super) fn select(outcomes: &[Outcome], seed: u64) -> Vec<bool> {
     // The proposers are the nodes at the first entries that have not failed. All nodes greet the `leading` entries, which end with the last
     // proposer, and include the failed entries before it.

@@ -1,7 +1,7 @@
 //! The nodes of the cluster that this node has heard from, with their last *reports*: their descriptions of themselves.
 //!
-//! Every node polls every server, so a server's roster has all running nodes within a poll interval. The roster is not persisted.
-//! A second roster holds the nodes of diverged clusters.
+//! Every node polls every server, so a server's roster has all running nodes within a poll interval. The roster is not persisted. A node
+//! keeps the nodes of diverged clusters in a separate `Roster`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,10 +14,12 @@ use crate::embed::cluster::pace::Slowdown;
 use crate::proto::node::Report;
 use crate::util::sync::lock;
 
-/// Maximum nodes remembered. When full, the client that has been silent for the longest is forgotten.
+/// Maximum nodes remembered. When full, the client that has been silent for the longest is forgotten. A server is forgotten only if there
+/// is no client.
 const NODES_MAX: usize = 4096;
 
-/// A node counts as up for this long after its last message: more than two of its poll intervals.
+/// A node counts as up for this long after its last message: more than two of its poll intervals. The time is stretched for a client that
+/// polls less often.
 const RECENT: Duration = Duration::from_secs(25);
 
 /// A client that has been silent for this long is no longer listed. It can still be removed by its name.

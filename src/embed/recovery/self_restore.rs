@@ -80,10 +80,11 @@ impl<'a> SelfRestore<'a> {
     }
 
     /// Surveys the store, and restores when the bootstrap asks for that. Returns `Ok` only if the store has changed since this node staged
-    /// a cluster. The node must then open its directory again, which discards the staged cluster if that is safe.
+    /// a cluster. The node must then open its directory again, which discards the staged cluster if that is safe. Without `KV_RESTORE=auto`
+    /// and a store, this function never returns.
     ///
     /// # Errors
-    /// `Config` for the store's settings; the errors of [`restore::candidate`].
+    /// `Config` for the store's settings; `Stopped` if the bootstrap's driver is gone; the errors of [`restore::candidate`].
     pub async fn run(&mut self) -> Result<()> {
         let config = self.config;
         let backup = match &config.backup {
@@ -95,6 +96,7 @@ impl<'a> SelfRestore<'a> {
         // `seen_running` is the id of a cluster that the store has shown to be running, or 0. It is kept on disk, so that the node does not
         // take that cluster for lost after a restart.
         survey.seen_running = self.node.record.file().seen_running;
+        // The bootstrap assigns this node its task: none (`Idle`), to report on the store (`Survey`), or to restore (`Build`).
         let mut tasks = self.node.driver.restore_task.clone();
         let mut backoff = RETRY_BACKOFF;
         let began = Instant::now();

@@ -9,7 +9,8 @@ use crate::proto::node::{Survey, VoterSet};
 use crate::proto::recovery::{Inventory, SurveyRequest};
 use crate::runtime::environment;
 
-/// Describes this node. Its sources are added only on request, because listing them requires reading its disk and the backup store.
+/// Describes this node. Its sources are added only on request, because listing them requires reading its disk and the backup store. A node
+/// that belongs to no cluster reports none.
 pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest) -> Survey {
     let has_sources = request.with_sources && node.known().is_some();
     let Inventory { sources, warnings, damaged, is_partial } =
@@ -29,7 +30,8 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
         survey.voter_sets = voter_sets.into_iter().map(|voters| VoterSet { members: voters.into_iter().collect() }).collect();
     }
     // A client estimates the desired number of servers from its settings. It cannot count the servers that it knows, because the cluster
-    // may not have regrown since a recovery or a restore. A server whose reconciler has not run reports 0, for unknown.
+    // may not have regrown since a recovery or a restore. A server gets the number from its reconciler, the task that maintains the set of
+    // servers. Until that task has run, the server reports 0, for unknown.
     let estimate = || node.server_setting.desired(node.record.server_target(), node.recovery.config.servers_for(node.join.len()));
     survey.desired_servers =
         node.server.desired_servers().unwrap_or_else(|| if node.role() == Role::Client { estimate() } else { 0 }) as u32;

@@ -9,7 +9,7 @@
 //!
 //! A leader hands over only to a follower (the *transferee*) that is fit and reaches a quorum of fit voters. Leadership therefore does not
 //! flap when all members are equally slow or full. The exception is a leader that must not lead at all, such as a corrupt or stopping one:
-//! it hands over to any follower that may lead.
+//! it hands over to any follower that *may lead*, which is any that is not corrupt, stopping or rebuilding, and has lost no entries.
 //!
 //! If requests fail for no known cause, the leader hands over to see whether that helps. Such attempts [repeat](super::outcome) ever more
 //! rarely.
@@ -114,6 +114,7 @@ impl LeaderView {
             }
             return Some(StepDown { reason: Reason::NoQuorum, transferee: self.best(|follower| self.can_replace(follower)) });
         }
+        // If no other member could commit either, stepping down would not help, so go on to the remaining reasons.
         if !self.can_commit {
             let transferee = self.best(|follower| self.can_replace(follower));
             if transferee.is_some() || self.has_other_quorum {
@@ -140,7 +141,8 @@ impl LeaderView {
         }
 
         // The leader is fit, or no follower would solve its problem. It still hands over to a follower that would serve more voters than it
-        // does. Both counts leave out this leader, and include the follower if it is served.
+        // does. Both counts leave out this leader. The follower's count includes the follower itself, and `served` includes the follower
+        // only if this leader serves it.
         let served = self.condition.reaches.iter().filter(|id| **id != self.id && !self.unserved.contains(id)).count();
         let transferee = self.best(|follower| {
             let voters = self.served_by(follower);
@@ -181,8 +183,8 @@ impl LeaderView {
         can_lead(&follower.condition, (!is_fit).then_some(self.id), &self.voter_sets)
     }
 
-    /// Picks the best of the eligible followers that may lead, which excludes those that are corrupt, stopping, rebuilding or have lost
-    /// entries. They are ranked by fitness, by keeping up, by the voters reached, by the voters served, and by log length.
+    /// Picks the best of the eligible followers that may lead. They are ranked by fitness, by keeping up, by the voters reached, by the
+    /// voters served, by log length, and finally by id.
     fn best(&self, is_eligible: impl Fn(&Follower) -> bool) -> Option<u64> {
         let eligible = self.followers.iter().filter(|follower| follower.condition.problem().may_lead() && is_eligible(follower));
         let rank = |follower: &&Follower| {

@@ -31,7 +31,7 @@ const TOKEN_BYTES_MAX: usize = 64;
 /// Maximum number of tokens per member. When the table is full, the least recently used half is evicted.
 const TOKENS_MAX: usize = 1 << 18;
 
-/// Expired tokens are not swept while the table is smaller than this.
+/// A login may *sweep* the table, which removes all expired tokens. It does not while the table is smaller than this.
 const SWEEP_THRESHOLD_MIN: usize = 1024;
 
 /// The hash under which a token is stored.
@@ -51,7 +51,8 @@ pub(crate) struct SimpleTokens {
     tokens: Mutex<KnownTokens>,
     /// The random keys of the two 64-bit hashes that make up a [fingerprint](KnownTokens::fingerprints).
     keys: [RandomState; 2],
-    /// How long a token stays valid after its last use. No tokens are swept until this is set.
+    /// How long a token stays valid after its last use, for the sweep. No tokens are swept until this is set. `user` gets the lifetime as
+    /// an argument instead.
     ttl: OnceLock<Duration>,
 }
 
@@ -120,7 +121,8 @@ impl SimpleTokens {
         tokens.insert(hash, KnownToken { user, index, used: now });
     }
 
-    /// The user of a token that was last used within `ttl`. Renews the token.
+    /// Returns the user of a token, and renews the token. `None` if the token is unknown, or was not used within `ttl`; an expired token is
+    /// also removed.
     pub fn user(&self, token: &ParsedToken<'_>, now: Duration, ttl: Duration) -> Option<String> {
         let fingerprint = self.keys.each_ref().map(|key| key.hash_one(token.letters));
         let KnownTokens { by_hash: tokens, fingerprints, .. } = &mut *lock(&self.tokens);
@@ -146,7 +148,7 @@ impl SimpleTokens {
         Some(known.user.clone())
     }
 
-    /// The log index of a login, once it is applied.
+    /// The log index of a token's login. `None` if the login is not applied yet, or the token has been removed.
     pub fn index(&self, hash: &TokenHash) -> Option<u64> {
         lock(&self.tokens).by_hash.get(hash).map(|token| token.index)
     }

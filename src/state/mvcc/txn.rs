@@ -26,8 +26,8 @@
 //! - The *overlap check* refuses a Txn that writes a key twice. As in etcd, it lets a put and a delete write the same key in two cases:
 //!   - The delete has no upper bound (`range_end` is one zero byte).
 //!   - The put is in a nested Txn, and the delete is in a later nested Txn.
-//! - A put that follows such a delete sees the key as deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or
-//!   lease to keep, so it fails with `key not found`.
+//! - A put that follows a delete of its key, as the first case allows, sees the key as deleted. If the put sets `ignore_value` or
+//!   `ignore_lease`, there is no old value or lease to keep, so it fails with `key not found`.
 //! - As in etcd, the header of each operation's response holds only the revision. The header of a nested Txn's response is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -151,7 +151,8 @@ pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -
 }
 
 /// Checks the number of operations, the nesting, and each operation. As in etcd, a Txn's number of operations is the length of the longest
-/// of its three lists, and the limit for a nested Txn is `max_ops` minus that number. `depth` is the number of levels still allowed.
+/// of `compare`, `success` and `failure`, and the limit for a nested Txn is `max_ops` minus that number. `depth` is the number of levels
+/// still allowed.
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let Some(left) = max_ops.checked_sub(ops) else { return Err(ApplyError::TooManyOps) };
@@ -261,10 +262,11 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
 }
 
 /// Refuses a Txn whose *walks* visit too many keys. A walk is a multi-key range that names a revision, which may be an old one. Whatever
-/// its limit, it may have to visit every index entry in its range, because the index can count keys only at the newest revision.
+/// the request's `limit`, a walk may have to visit every index entry in its range, because the index can count keys only at the newest
+/// revision.
 ///
-/// Apply does not charge all these visits as [work](WORK_MAX), and cannot be changed to do so, because members running earlier releases
-/// would reach a different result. So the limit is checked before the Txn is proposed.
+/// Apply does not charge all of a walk's visits as [work](WORK_MAX), and cannot be changed to do so, because members running earlier
+/// releases would reach a different result. So the visits are limited here, before the Txn is proposed.
 ///
 /// # Errors
 /// `TooManyOps` if the ranges visit too many keys.
@@ -526,7 +528,7 @@ pub(super) fn branch(txn: &TxnRequest, holds: bool) -> &[RequestOp] {
     if holds { &txn.success } else { &txn.failure }
 }
 
-/// Whether a compare holds for every key of its range or, if the range is empty, for a missing key.
+/// Whether a compare holds for every key of its range or, if the range has no keys, for a missing key.
 fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> Result<bool> {
     let mut check = |found| holds_for_key(writer.store, compare, found, budget);
     let range = KeyRange::new(&compare.key, &compare.range_end);

@@ -122,9 +122,9 @@ impl BucketSize {
         let header_bytes = HEADER_BYTES as u64;
         let child_bytes = ELEMENT_BYTES as u64 + self.longest_key as u64;
 
-        // Subtract one child, because `add_child` moves the last child of a full branch to the next branch. With very long keys, a branch
-        // spans several pages.
+        // Subtract one child, because `add_child` moves the last child of a full branch to the next branch.
         let children_per_branch = ((page_bytes - header_bytes) / child_bytes).saturating_sub(1).max(CHILDREN_MIN as u64);
+        // With very long keys, a branch spans several pages.
         let pages_per_branch = (header_bytes + (children_per_branch + 1) * child_bytes).div_ceil(page_bytes);
 
         let mut pages = 0;
@@ -187,7 +187,7 @@ impl BoltWriter {
         }
     }
 
-    /// Finishes the current bucket, and names it.
+    /// Finishes the current bucket, and names it. The next `put` begins another bucket. Buckets may come in any order.
     pub fn finish_bucket(&mut self, name: &'static str) {
         if !self.leaf.elements.is_empty() {
             self.finish_leaf();
@@ -209,8 +209,8 @@ impl BoltWriter {
         self.buckets.insert(name, root);
     }
 
-    /// Writes about `bytes` of the free pages that pad the file, and after the last of them the root. Call it once all buckets are
-    /// finished. Returns whether the file is complete.
+    /// Writes about `bytes` of the free pages that pad the file, and after the last of them the root. Call it after all buckets are
+    /// finished, until it returns true, which means that the file is complete. `bytes` must be at least one page.
     ///
     /// # Errors
     /// `Failed` if a bucket was larger than its bound, which is a bug in the caller.

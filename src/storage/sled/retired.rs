@@ -23,8 +23,8 @@ use crate::storage::files::{free_bytes, remove_tree};
 const QUICK_BYTES: u64 = 16 * 1024 * 1024;
 const QUICK_PAUSE: Duration = Duration::from_millis(3);
 
-/// With less free space than this, the disk counts as nearly full. This amount is enough for two segments of the Raft log, and the space
-/// that is reserved for a batch.
+/// With less free space than this, the disk counts as nearly full. The threshold leaves room for two segments of the Raft log, plus the
+/// space that is reserved for a batch.
 const FREE_BYTES_LOW: u64 = 256 * 1024 * 1024;
 
 const TRASH: &str = "trash";
@@ -49,13 +49,14 @@ impl Retired {
         free_bytes(&self.path) < FREE_BYTES_LOW
     }
 
-    /// Frees `bytes`. Returns false if at most `bytes` are left, or on failure; [`remove`](Self::remove) handles the rest.
+    /// Truncates `db` by `bytes`. Returns false, and frees nothing, if at most `bytes` are left or the truncation fails;
+    /// [`remove`](Self::remove) handles the rest.
     pub(super) fn shrink(&self, bytes: u64) -> bool {
         let len = self.disk_bytes().saturating_sub(bytes);
         len > 0 && File::options().write(true).open(self.path.join("db")).and_then(|file| file.set_len(len)).is_ok()
     }
 
-    /// Removes the rest of the directory.
+    /// Truncates the rest of `db` in quick steps, sleeping between them, and then removes the directory. A failure is only logged.
     pub(super) fn remove(self) {
         while self.shrink(QUICK_BYTES) {
             std::thread::sleep(QUICK_PAUSE);

@@ -1,8 +1,8 @@
 //! The text format of `/metrics`.
 //!
 //! `prometheus_client` writes OpenMetrics, in which a counter `x_total` belongs to a family `x` and the text ends with `# EOF`. etcd serves
-//! the older format 0.0.4, where the family has the name of its samples. quorate serves that format too, and [`plain`] translates to it.
-//! Some of etcd's counters do not end in `_total` at all ([`BARE_COUNTERS`]).
+//! the older format 0.0.4, where the family has the name of its samples. Like etcd, quorate serves 0.0.4, so [`plain`] translates the text
+//! to it. Some of etcd's counters do not end in `_total` at all ([`BARE_COUNTERS`]).
 
 use std::fmt;
 
@@ -108,8 +108,8 @@ pub(super) fn plain(text: &str) -> String {
 }
 
 /// Splits a bucket's labels into the other labels and the bound: `le="10.0",x="y"` gives `x="y"` and `10`. `None` unless `le` is the first
-/// or last label. The bound must be written as etcd writes it, as the last label and without ".0" for whole numbers, or Prometheus would
-/// treat the series as distinct from etcd's.
+/// or last label. The caller can then write the bound as etcd does: as the last label, and without ".0" for whole numbers. Otherwise
+/// Prometheus would treat the series as distinct from etcd's.
 fn bucket(labels: &str) -> Option<(&str, &str)> {
     let (labels, bound) = match labels.strip_prefix("le=\"") {
         Some(rest) => rest.split_once('"').map(|(bound, labels)| (labels.trim_start_matches(','), bound))?,

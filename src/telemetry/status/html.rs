@@ -13,10 +13,12 @@ use super::{NodeRole, ServerStatus, Status};
 const STYLE: &str = include_str!("page.css");
 
 impl Status {
-    /// Renders the page. Auto-refresh is opt-in, because a refresh takes the focus away from keyboard users.
+    /// Renders the page. With `refreshes`, the page reloads itself at each sample interval. That is opt-in, because a refresh takes the
+    /// focus away from keyboard users.
     pub fn to_html(&self, refreshes: bool) -> String {
         let problems = self.problems();
-        // `state` is a CSS class: the severity of the worst problem, or "healthy". It and `verdict` are fixed texts, so not escaped.
+        // `state` is a CSS class: the severity of the worst problem, or "healthy". Both `state` and `verdict` are fixed texts, so they need
+        // no escaping.
         let (state, verdict) = self.verdict(&problems);
         let writes = if self.access.refusal.is_some() { "Metadata has not been writable" } else { "Metadata has been writable" };
         let role = match self.role {

@@ -38,7 +38,7 @@ impl Link {
 
     /// Dials whenever a lane lacks a stream. Runs until the future is dropped.
     pub(super) async fn keep_connected(self: &Arc<Self>) {
-        // Wait until the transport has started, which cancels this token.
+        // The transport signals its start by cancelling the token `started`.
         self.local.started.cancelled().await;
         let mut changed = self.changed.subscribe();
         // The time of the next scheduled dial.
@@ -63,7 +63,8 @@ impl Link {
             }
 
             // If a lane is missing, wait for a reason to dial:
-            // - If the remote member has just dialed one lane, it is about to dial the others. Give it a ping interval, and dial then.
+            // - If the remote member has just dialed one lane, it is about to dial the others. Wait one ping interval, and then dial any
+            //   lane that is still missing.
             // - Otherwise dial as soon as a call needs a lane (`demand`) or, if the member is listed, when the next dial is due.
             let hold_off_until = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
             tokio::select! {
@@ -139,6 +140,7 @@ impl Link {
             let hello = opened.hello;
             self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
             self.check_session(&hello).await.map_err(refused)?;
+            // `true` marks the stream as outbound.
             self.local.spawn(self.attach(opened, true));
             Ok(())
         };
@@ -201,6 +203,7 @@ impl Link {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
             // One channel for each lane. The probe's channel serves the control lane.
             state.unary = Some([channel, self.channel(), self.channel()]);
+            // Start the wait for the remote member's unary calls. A long time without one shows that it cannot dial this member.
             state.called = Some(Instant::now());
             state.has_missed_ping = false;
             self.local.changes.send_replace(());

@@ -1,9 +1,9 @@
 //! Tracks the live values of each value file, and plans the steps that free space. *Waste* is the space of deleted values, and the *active*
 //! file is the one to which new values are appended. This module does no I/O.
 //!
-//! A file without live values is freed at once. If there is still too much waste, the file with the smallest live share becomes the
-//! *victim*. Each step moves values from the end of the victim to the active file, and then truncates the victim. A step therefore needs
-//! only as much free space as it moves, however large the file is.
+//! A file without live values is freed first, unless it is the active file. If there is still too much waste, the file with the smallest
+//! live share becomes the *victim*. Each step moves values from the end of the victim to the active file, and then truncates the victim. A
+//! step therefore needs only as much free space as it moves, however large the file is.
 //!
 //! ```text
 //! [a . . b . . . c . .]  --move c-->  [a . . b]  --move a, b-->  removed          letters are live values, dots are waste
@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //! - A file's `live` is the total length of the pointers into it, and none of them reaches beyond its `len`.
-//! - Values are appended only to the active file, which is never a victim.
+//! - Values are appended only to the active file, which is never a victim: a file that is chosen as the victim stops being active.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +59,8 @@ pub(in crate::storage::sled) struct Step {
 /// The limits of a [`Step`], in bytes.
 #[derive(Clone, Copy)]
 pub(in crate::storage::sled) struct StepLimits {
-    /// Values are moved only while the waste exceeds this.
+    /// A new victim is chosen only if the total waste exceeds this, or a rewrite has condemned a file. A victim, once chosen, is emptied
+    /// completely.
     pub waste: u64,
     /// The most to move. It may be exceeded by one value.
     pub moved: usize,
