@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::DuplexStream;
 use tonic::{Code, Status};
 
-pub(crate) use crate::budget::connection_slots::Port;
+pub(crate) use crate::budget::connection_slots::CallerKind;
 use crate::error::{ApplyError, BEHIND, Error};
 use crate::member::Member;
 

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::services::add_reflection;
-use crate::api::{App, Credentials, Limits, Listener, Port, ServeOptions, Serving};
+use crate::api::{App, CallerKind, Credentials, Limits, Listener, ServeOptions, Serving};
 use crate::client::{Client, Mirror, QueueCalls};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
@@ -168,8 +168,8 @@ impl Proxy {
         let for_clients = App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() };
         let for_monitoring = App { grpc: None, http: Some(Arc::new(http())), ..App::default() };
         let mut serving = Vec::new();
-        for (port, listeners, app) in [(Port::Client, listeners, for_clients), (Port::Monitoring, monitoring, for_monitoring)] {
-            let limits = Limits::of_port(port, &budget, options.clone(), closed.clone());
+        for (kind, listeners, app) in [(CallerKind::Client, listeners, for_clients), (CallerKind::Monitoring, monitoring, for_monitoring)] {
+            let limits = Limits::of_port(kind, &budget, options.clone(), closed.clone());
             serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
         }
         Ok(ProxyPorts { serving, stop: proxy.stop.clone() })

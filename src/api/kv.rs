@@ -129,7 +129,7 @@ pub(super) async fn delete_range(member: Arc<Member>, call: CallInfo, request: D
 /// Whether a range has too many keys to list them in memory, so that a walk has to find them.
 fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
     // A request without `range_end` reads a single key. The scan is never run, so its revision and its memory limit (0, 0) do not matter.
-    !request.range_end.is_empty() && RangeScan::new(request, 0, 0).needs_walk(&member.store())
+    !request.range_end.is_empty() && RangeScan::new(request, 0, 0).should_stream(&member.store())
 }
 
 /// Pins the revision of a range that [needs a walk](needs_walk), and counts its keys. The answer has no hits.

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::status;
-use crate::budget::connection_slots::{ConnectionSlots, Port, Slot};
+use crate::budget::connection_slots::{CallerKind, ConnectionSlots, Slot};
 use crate::budget::memory::{Account, CONNECTION_BYTES, Charge, ClientMemory, Queued, SMALL_BYTES, STREAM_BYTES, Standing};
 use crate::budget::pressure::Refusal;
 use crate::config::{Budget, CONNECTIONS_MAX};
@@ -91,7 +91,7 @@ pub(crate) struct ServeOptions {
 /// Options and counters shared by a group of listeners. A server has separate `Limits` for clients, peers and metrics.
 pub(crate) struct Limits {
     pub(super) options: ServeOptions,
-    port: Port,
+    kind: CallerKind,
     pub(super) slots: Arc<ConnectionSlots>,
     pub(super) memory: Arc<ClientMemory>,
     /// Limits the pipes of gateway calls. A pipe needs no file descriptor, and so takes no connection slot. There may be as many pipes as
@@ -110,21 +110,21 @@ pub(crate) struct Limits {
 impl Limits {
     /// Limits of the default size with their own slots and pool, for connections within the process.
     pub fn new(options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
-        Limits::with_counters(Port::Client, ConnectionSlots::new(CONNECTIONS_MAX), Arc::default(), options, closed)
+        Limits::with_counters(CallerKind::Client, ConnectionSlots::new(CONNECTIONS_MAX), Arc::default(), options, closed)
     }
 
     /// The limits of a member's ports of one kind.
-    pub fn of_port(port: Port, budget: &Budget, options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
-        let memory = match port {
-            Port::Client => budget.memory.clone(),
-            Port::Peer => Arc::new(ClientMemory::new(budget.memory_limit / PEER_PORT_SHARE)),
+    pub fn of_port(kind: CallerKind, budget: &Budget, options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
+        let memory = match kind {
+            CallerKind::Client => budget.memory.clone(),
+            CallerKind::Peer => Arc::new(ClientMemory::new(budget.memory_limit / PEER_PORT_SHARE)),
             _ => Arc::new(ClientMemory::new(budget.memory_limit / OPEN_PORT_SHARE)),
         };
-        Limits::with_counters(port, budget.slots.clone(), memory, options, closed)
+        Limits::with_counters(kind, budget.slots.clone(), memory, options, closed)
     }
 
     fn with_counters(
-        port: Port,
+        kind: CallerKind,
         slots: Arc<ConnectionSlots>,
         memory: Arc<ClientMemory>,
         options: ServeOptions,
@@ -132,7 +132,7 @@ impl Limits {
     ) -> Arc<Self> {
         Arc::new(Limits {
             options,
-            port,
+            kind,
             gateway_calls: Arc::new(Semaphore::new(slots.total().min(CONNECTIONS_MAX))),
             slots,
             memory,
@@ -145,7 +145,7 @@ impl Limits {
 
     /// Takes a slot and memory for a new connection; `None` if either has run out.
     pub(super) fn admit(&self) -> Option<Place> {
-        let slot = self.slots.take(self.port)?;
+        let slot = self.slots.take(self.kind)?;
         Some(Place::Socket {
             slot,
             _charge: Some(self.memory.try_charge(Standing::Connections, CONNECTION_BYTES, Refusal::Connections).ok()?),
@@ -154,19 +154,19 @@ impl Limits {
 
     /// Admits a connection to a full client port as a *probe*, which may make only one health check. Probes have a few slots of their own.
     pub(super) fn admit_probe(&self) -> Option<Place> {
-        let slot = if self.port == Port::Client { self.slots.take(Port::Probe)? } else { return None };
+        let slot = if self.kind == CallerKind::Client { self.slots.take(CallerKind::Probe)? } else { return None };
         Some(Place::Socket { slot, _charge: None })
     }
 
     /// The number of further connections that would be admitted now.
     pub(super) fn free_places(&self) -> usize {
-        self.slots.free(self.port).min(self.memory.room(Standing::Connections) / CONNECTION_BYTES)
+        self.slots.free(self.kind).min(self.memory.room(Standing::Connections) / CONNECTION_BYTES)
     }
 
     /// The bytes that a client may send on a stream before the server reads them.
     pub(super) fn stream_window(&self) -> usize {
         // Members are few, and send snapshots over long links.
-        if self.port == Port::Peer {
+        if self.kind == CallerKind::Peer {
             return STREAM_WINDOW_MAX;
         }
         (self.memory.bytes() / POOL_PER_WINDOW).clamp(STREAM_WINDOW_MIN, STREAM_WINDOW_MAX)
@@ -259,7 +259,7 @@ impl ConnectionUsage {
         let limits = &self.limits;
         let charge = limits.memory.try_charge(Standing::Connections, GATEWAY_CALL_BYTES, Refusal::Connections).map_err(status)?;
         // There is memory for the call, so only the number of connections or of calls can be the reason for a refusal.
-        let Some(permit) = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe()) else {
+        let Some(permit) = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_health_only()) else {
             limits.memory.pressure.count(Refusal::Connections);
             return Err(Status::unavailable("this member has too many connections (see max-connections); retry, or use another member"));
         };
@@ -304,8 +304,8 @@ impl ConnectionUsage {
     }
 
     /// Whether the connection was admitted to a full port, and may therefore make only one health check.
-    pub fn is_probe(&self) -> bool {
-        matches!(&self.place, Place::Socket { slot, .. } if slot.port == Port::Probe)
+    pub fn is_health_only(&self) -> bool {
+        matches!(&self.place, Place::Socket { slot, .. } if slot.kind == CallerKind::Probe)
     }
 
     /// Closes the client's connection at once.

@@ -471,7 +471,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
 
 /// Serves one connection, from its first byte.
 async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
-    if usage.is_probe() {
+    if usage.is_health_only() {
         // Boxed, so that the probe's future does not enlarge the future of every connection.
         return Box::pin(probe_connection(stream, security, usage, app, stop)).await;
     }
@@ -537,7 +537,7 @@ async fn admitted_connection(
     let Some(is_http2) = stop.run_until_cancelled(unless_silent(PREFACE_TIMEOUT, io.is_http2())).await else { return };
     match is_http2 {
         // A probe may use only HTTP/1.
-        Some(Ok(true)) if usage.is_probe() => usage.close(CloseReason::TooManyConnections),
+        Some(Ok(true)) if usage.is_health_only() => usage.close(CloseReason::TooManyConnections),
         Some(Ok(true)) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => usage.close(CloseReason::Starting),
         Some(Ok(true)) => http2::serve(io, usage, app, stop).await,
         Some(Ok(false)) => Box::pin(http1::serve(io, usage, app, stop)).await,

@@ -18,7 +18,7 @@ pub(crate) const SLOTS_MIN: usize = 64;
 
 /// A kind of caller, which depends mainly on the port that it has connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
+pub(crate) enum CallerKind {
     Client,
     Peer,
     /// A caller on the ports for metrics and health, which are open to anyone.
@@ -29,22 +29,22 @@ pub(crate) enum Port {
     Probe,
 }
 
-const PORTS: usize = Port::Probe as usize + 1;
+const KINDS: usize = CallerKind::Probe as usize + 1;
 
 /// The open connections of each kind.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlots {
     total: usize,
-    reserved: [usize; PORTS],
+    reserved: [usize; KINDS],
     /// The maximum of each kind.
-    most: [usize; PORTS],
-    taken: Mutex<[usize; PORTS]>,
+    most: [usize; KINDS],
+    taken: Mutex<[usize; KINDS]>,
 }
 
 impl ConnectionSlots {
     /// `total` must be at least [`SLOTS_MIN`].
     pub fn new(total: usize) -> Arc<ConnectionSlots> {
-        // In the order of `Port`: clients, peers, monitoring, uncertified callers, probes.
+        // In the order of `CallerKind`: clients, peers, monitoring, uncertified callers, probes.
         let few = (total / 64).clamp(4, 64);
         let reserved = [total / 4, (total / 16).max(32), few, few, few];
         let most = [total, total, total / 8, total / 8, few];
@@ -63,37 +63,37 @@ impl ConnectionSlots {
     }
 
     /// How many more connections a kind can open now.
-    pub fn free(&self, port: Port) -> usize {
-        self.free_beside(&lock(&self.taken), port)
+    pub fn free(&self, kind: CallerKind) -> usize {
+        self.free_beside(&lock(&self.taken), kind)
     }
 
-    fn free_beside(&self, taken: &[usize; PORTS], port: Port) -> usize {
-        let own = port as usize;
+    fn free_beside(&self, taken: &[usize; KINDS], kind: CallerKind) -> usize {
+        let own = kind as usize;
         // Each other kind blocks the slots that it holds or its reserved slots, whichever are more.
-        let of_others: usize = (0..PORTS).filter(|kind| *kind != own).map(|kind| taken[kind].max(self.reserved[kind])).sum();
+        let of_others: usize = (0..KINDS).filter(|other| *other != own).map(|other| taken[other].max(self.reserved[other])).sum();
         self.total.saturating_sub(of_others).min(self.most[own]).saturating_sub(taken[own])
     }
 
     /// Takes a slot until the result is dropped; `None` if none is free.
-    pub fn take(self: &Arc<Self>, port: Port) -> Option<Slot> {
+    pub fn take(self: &Arc<Self>, kind: CallerKind) -> Option<Slot> {
         let mut taken = lock(&self.taken);
-        if self.free_beside(&taken, port) == 0 {
+        if self.free_beside(&taken, kind) == 0 {
             return None;
         }
-        taken[port as usize] += 1;
-        Some(Slot { slots: self.clone(), port })
+        taken[kind as usize] += 1;
+        Some(Slot { slots: self.clone(), kind })
     }
 }
 
 /// Counts a connection until it is dropped.
 pub(crate) struct Slot {
     slots: Arc<ConnectionSlots>,
-    pub port: Port,
+    pub kind: CallerKind,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        lock(&self.slots.taken)[self.port as usize] -= 1;
+        lock(&self.slots.taken)[self.kind as usize] -= 1;
     }
 }
 
@@ -101,16 +101,17 @@ impl Drop for Slot {
 mod tests {
     use super::*;
 
-    const ALL: [Port; PORTS] = [Port::Client, Port::Peer, Port::Monitoring, Port::Uncertified, Port::Probe];
+    const ALL: [CallerKind; KINDS] =
+        [CallerKind::Client, CallerKind::Peer, CallerKind::Monitoring, CallerKind::Uncertified, CallerKind::Probe];
 
-    fn take_all(slots: &Arc<ConnectionSlots>, port: Port) -> Vec<Slot> {
-        std::iter::from_fn(|| slots.take(port)).collect()
+    fn take_all(slots: &Arc<ConnectionSlots>, kind: CallerKind) -> Vec<Slot> {
+        std::iter::from_fn(|| slots.take(kind)).collect()
     }
 
     #[test]
     fn a_kind_alone_gets_its_maximum() {
         let slots = ConnectionSlots::new(700);
-        assert_eq!(ALL.map(|port| take_all(&slots, port).len()), [627, 495, 87, 87, 10]);
+        assert_eq!(ALL.map(|kind| take_all(&slots, kind).len()), [627, 495, 87, 87, 10]);
     }
 
     #[test]
@@ -119,9 +120,9 @@ mod tests {
             for first in ALL {
                 let slots = ConnectionSlots::new(total);
                 let mut taken = take_all(&slots, first);
-                for port in ALL.into_iter().filter(|port| *port != first) {
-                    let own = take_all(&slots, port);
-                    assert!(own.len() >= slots.reserved[port as usize], "{port:?} after {first:?} of {total}");
+                for kind in ALL.into_iter().filter(|kind| *kind != first) {
+                    let own = take_all(&slots, kind);
+                    assert!(own.len() >= slots.reserved[kind as usize], "{kind:?} after {first:?} of {total}");
                     taken.extend(own);
                 }
                 assert_eq!(taken.len(), total);

@@ -38,7 +38,7 @@ use super::probe::foreign::ForeignCluster;
 use super::probe::status::ClientStatus;
 use super::reconcile::ReplacementStatus;
 use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
-use crate::api::{App, Limits, Listener, Port, ServeOptions, Serving};
+use crate::api::{App, CallerKind, Limits, Listener, ServeOptions, Serving};
 use crate::budget::memory::ClientMemory;
 use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
@@ -432,7 +432,7 @@ pub(super) async fn open(ip: IpAddr, config: &EmbedConfig, report: &Arc<Report>)
 
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
-    let limits = Limits::of_port(Port::Monitoring, &config.server.budget(), options, report.facts().metrics.closed_connections());
+    let limits = Limits::of_port(CallerKind::Monitoring, &config.server.budget(), options, report.facts().metrics.closed_connections());
     Ok(Some(Serving::start(listener, limits, App { grpc: None, http: Some(Arc::new(http)), ..App::default() })))
 }
 

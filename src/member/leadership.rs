@@ -213,9 +213,8 @@ impl LeaderTracker {
         self.role.borrow().leads_peers()
     }
 
-    /// Waits until this member is the leader and has peers: unlike for [`Role::leads`], leading alone is not enough. The leader's
-    /// background tasks wait on this.
-    pub(super) async fn leads(&self) {
+    /// Waits until this member is the leader and has peers. The leader's background tasks wait on this.
+    pub(super) async fn until_leading_peers(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.roles().wait_for(|role| role.leads_peers()).await;
     }

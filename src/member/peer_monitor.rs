@@ -157,7 +157,7 @@ pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
         ctx.next_tick(POLL_INTERVAL).await;
         if !ctx.leadership.is_leading_peers() {
             (silent, leads_since) = Default::default();
-            ctx.leadership.leads().await;
+            ctx.leadership.until_leading_peers().await;
             continue;
         }
         // A new leader has not heard from any member yet.

@@ -77,8 +77,8 @@ impl Refusals {
             // Stop immediately, because this member could otherwise vote, or be elected by members that lack the same entries.
             ctx.fail(Error::Failed(format!(
                 "member {id:x} {OTHER_DATA}, or the other members have. Keep this directory: it may hold the only copy. If the others \
-                 serve the right data, remove the member (etcdctl member remove {id:x}), and add it again (etcdctl member add) with another, \
-                 empty data directory"
+                 serve the right data, remove the member (etcdctl member remove {id:x}), and add it again (etcdctl member add) with \
+                 another, empty data directory"
             )));
         } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() && has_waited_for_leader {
             // Two processes run as this member. The one that a leader talks to is the original, even if a restarted peer has met the other

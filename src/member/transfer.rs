@@ -82,7 +82,7 @@ impl LeadershipTransfer {
     /// Supervises each term in which this member is the leader and has peers.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            self.ctx.leadership.leads().await;
+            self.ctx.leadership.until_leading_peers().await;
             self.supervise(self.ctx.leadership.term()).await;
             self.queue.set_handover_expected(false);
         }

@@ -104,14 +104,13 @@ impl TimelinePoint {
 }
 
 impl Timeline {
-    /// A new timeline that continues this one from `fork`, which here is the point of branching, not a `Fork` record. It also takes the
-    /// place of other timelines, each up to its point in `replaced`.
-    pub(crate) fn fork(&self, fork: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
-        let predecessors = merged([&[fork], replaced, &self.predecessors].concat());
+    /// A new timeline that continues this one from `point`. It also takes the place of other timelines, each up to its point in `replaced`.
+    pub(crate) fn fork(&self, point: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
+        let predecessors = merged([&[point], replaced, &self.predecessors].concat());
         // Members that are restored separately must get equal parents, so drop the time: it comes from the backup's file name, which may
         // differ between their copies.
-        let parent = TimelinePoint { created_ms: u64::MAX, ..fork };
-        Timeline { parent: Some(parent), predecessors, forks: self.known_forks(fork.cluster_id), ..Timeline::default() }
+        let parent = TimelinePoint { created_ms: u64::MAX, ..point };
+        Timeline { parent: Some(parent), predecessors, forks: self.known_forks(point.cluster_id), ..Timeline::default() }
     }
 
     /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id. It becomes a predecessor, so that

@@ -36,9 +36,8 @@ use crate::util::sync::lock;
 const CLUSTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const CLUSTERS_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Lists the servers that were set aside in a data directory; names in this module call them *copies*, which has nothing to do with a
-/// cluster that is restored as a copy. Blocks on the disk.
-pub(crate) type ListCopies = Arc<dyn Fn() -> Result<Vec<ServerDir>> + Send + Sync>;
+/// Lists the servers that were set aside in a data directory. Blocks on the disk.
+pub(crate) type ListSetAside = Arc<dyn Fn() -> Result<Vec<ServerDir>> + Send + Sync>;
 
 #[derive(Clone, Debug)]
 pub(super) enum Location {
@@ -73,7 +72,7 @@ impl Offer {
 
 pub(crate) struct Sources {
     pub(super) store: Option<BackupConfig>,
-    list_copies: ListCopies,
+    list_set_aside: ListSetAside,
     /// The runtime that reads the store. A survey may arrive on the server's runtime, but must not read there: a hung store would keep the
     /// server from stopping.
     runtime: OnceLock<Handle>,
@@ -103,10 +102,10 @@ struct State {
 }
 
 impl Sources {
-    pub fn new(store: Option<BackupConfig>, list_copies: ListCopies) -> Sources {
+    pub fn new(store: Option<BackupConfig>, list_set_aside: ListSetAside) -> Sources {
         Sources {
             store,
-            list_copies,
+            list_set_aside,
             runtime: OnceLock::new(),
             reader: Default::default(),
             stored_clusters: Default::default(),
@@ -179,9 +178,9 @@ impl Sources {
         let ends = content.iter().flat_map(|content| content.ends.clone());
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 
-        let list_copies = self.list_copies.clone();
-        match environment::try_blocking(move || with_verdicts(list_copies()?)?.map(read_copy).collect::<Result<Vec<_>>>()).await {
-            Ok(copies) => offers.extend(copies.into_iter().flatten()),
+        let list_set_aside = self.list_set_aside.clone();
+        match environment::try_blocking(move || with_verdicts(list_set_aside()?)?.map(read_set_aside).collect::<Result<Vec<_>>>()).await {
+            Ok(set_aside) => offers.extend(set_aside.into_iter().flatten()),
             Err(err) => inventory.warnings.push(format!("failed to read the data that it has set aside: {err}")),
         }
         self.find_lost_suffixes().await;
@@ -215,8 +214,8 @@ impl Sources {
 
     /// The peer URLs of the voters that the set-aside servers knew.
     pub async fn former_voter_urls(&self) -> Vec<String> {
-        let list_copies = self.list_copies.clone();
-        let read = move || Ok(with_verdicts(list_copies()?)?.flat_map(|(_, file)| file.voters.into_keys()).collect());
+        let list_set_aside = self.list_set_aside.clone();
+        let read = move || Ok(with_verdicts(list_set_aside()?)?.flat_map(|(_, file)| file.voters.into_keys()).collect());
         environment::try_blocking(read).await.unwrap_or_default()
     }
 
@@ -267,13 +266,13 @@ impl Sources {
 
     /// Looks for lost suffixes in the data that was set aside.
     pub async fn find_lost_suffixes(&self) {
-        let list_copies = self.list_copies.clone();
+        let list_set_aside = self.list_set_aside.clone();
         let suffix = |(dir, file): (ServerDir, VerdictFile)| {
             let without_log = || LogSummary::of_state(file.cluster_id, &file.timeline.clone().unwrap_or_default(), None, 0);
             let log_summary = dir.stored_summary(&file)?.unwrap_or_else(without_log);
             Ok((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
         };
-        let read = move || with_verdicts(list_copies()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect();
+        let read = move || with_verdicts(list_set_aside()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect();
         if let Ok(lost_suffixes) = environment::try_blocking(read).await {
             lock(&self.state).lost_suffixes = lost_suffixes;
         }
@@ -297,7 +296,7 @@ fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir
 
 /// The source that a set-aside server offers. `None` if its cluster has never had a leader, or was abandoned. A restored cluster is
 /// *abandoned* if the cluster that it was to replace still ran.
-fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
+fn read_set_aside((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     if !file.abandoned.is_empty() {
         return Ok(None);
     }

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Server;
-use crate::api::Port;
+use crate::api::CallerKind;
 use crate::budget::memory::{Buffer, Ceiling, ClientMemory, Part, Queued, Standing};
 use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -56,16 +56,16 @@ fn sizes_without_a_limit_are_those_of_the_storage() {
 #[tokio::test]
 async fn ports_share_the_connections_and_peers_keep_theirs() {
     let (_dir, server, budget) = start(|_| {}).await;
-    let for_clients = budget.slots.free(Port::Client);
+    let for_clients = budget.slots.free(CallerKind::Client);
     let mut open = Vec::new();
     for _ in 0..for_clients {
         open.push(TcpStream::connect(server.client_addrs()[0]).await.unwrap());
     }
-    until("the clients have their slots", async || budget.slots.free(Port::Client) == 0).await;
-    assert_eq!(budget.slots.free(Port::Peer), 32);
+    until("the clients have their slots", async || budget.slots.free(CallerKind::Client) == 0).await;
+    assert_eq!(budget.slots.free(CallerKind::Peer), 32);
 
     open.push(TcpStream::connect(server.peer_addrs()[0]).await.unwrap());
-    until("the peer has its slot", async || budget.slots.free(Port::Peer) == 31).await;
+    until("the peer has its slot", async || budget.slots.free(CallerKind::Peer) == 31).await;
     server.shutdown().await.unwrap();
 }
 

@@ -218,8 +218,9 @@ pub(super) async fn refuse_etcd_peers(urls: Vec<String>, connector: &ChannelConn
     let found = join_few(urls.iter().map(|url| runs_etcd(url, connector))).await;
     let Some((url, _)) = urls.iter().zip(found).find(|(_, is_etcd)| *is_etcd) else { return Ok(()) };
     Err(Error::Config(format!(
-        "the member at {url} runs etcd, and quorate cannot replicate with etcd. If this member was added to that cluster, start etcd in its \
-         place, or remove it (etcdctl member remove). To move the cluster, stop etcd on all members and start quorate on their directories"
+        "the member at {url} runs etcd, and quorate cannot replicate with etcd. If this member was added to that cluster, start etcd in \
+         its place, or remove it (etcdctl member remove). To move the cluster, stop etcd on all members and start quorate on their \
+         directories"
     )))
 }
 

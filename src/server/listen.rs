@@ -19,7 +19,7 @@ use super::{DRAIN, NodeHooks, OpenMember, Origin, StandaloneHooks, concurrency};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
-use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, Port, ServeOptions, Serving};
+use crate::api::{self, Api, App, CallerKind, ConnectionThreads, Limits, Listener, ServeOptions, Serving};
 use crate::client::QueueCalls;
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::Result;
@@ -230,17 +230,22 @@ impl OpenMember {
         let closed = self.metrics.closed_connections();
         let budget = &self.member.options.budget;
         self.metrics.set_memory(&budget.memory);
-        let limits_of = |port, options: &ServeOptions| Limits::of_port(port, budget, options.clone(), closed.clone());
+        let limits_of = |kind, options: &ServeOptions| Limits::of_port(kind, budget, options.clone(), closed.clone());
 
         let client = match origin {
             #[cfg(feature = "testing")]
-            Origin::Memory(memory) => memory.client_port.limits(|| limits_of(Port::Client, &options)),
-            _ => limits_of(Port::Client, &options),
+            Origin::Memory(memory) => memory.client_port.limits(|| limits_of(CallerKind::Client, &options)),
+            _ => limits_of(CallerKind::Client, &options),
         };
-        let uncertified = limits_of(Port::Uncertified, &options);
+        let uncertified = limits_of(CallerKind::Uncertified, &options);
         // The setting `max-concurrent-streams` applies only to clients and uncertified callers, not to peers or monitoring.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
-        PortLimits { client, uncertified, peer: limits_of(Port::Peer, &options), monitoring: limits_of(Port::Monitoring, &options) }
+        PortLimits {
+            client,
+            uncertified,
+            peer: limits_of(CallerKind::Peer, &options),
+            monitoring: limits_of(CallerKind::Monitoring, &options),
+        }
     }
 
     fn client_apps(&self, config: &Config, node: Option<&NodeHooks>, api: &Api, status: &Arc<MemberStatus>) -> Result<ClientApps> {

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use super::DRAIN;
 use super::bind::bind_all;
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
-use crate::api::{App, Limits, Listener, Port, Router, ServeOptions, Serving};
+use crate::api::{App, CallerKind, Limits, Listener, Router, ServeOptions, Serving};
 use crate::config::{Budget, Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::net::tls::Tls;
@@ -68,21 +68,21 @@ impl Waiting {
 
         let mut waiting =
             Waiting { reason: reason.clone(), serving: Vec::new(), budget: config.budget(), closed: metrics.closed_connections() };
-        for (urls, port, app, setting) in [
+        for (urls, kind, app, setting) in [
             (
                 &config.listen_client_urls,
-                Port::Client,
+                CallerKind::Client,
                 // The gate closes HTTP/2 connections at once while `is_starting` holds, which here is always, so that gRPC clients try
                 // other endpoints.
                 App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) },
                 "listen-client-urls",
             ),
-            (&config.listen_client_http_urls, Port::Client, app(http(&config.host_whitelist)), "listen-client-http-urls"),
-            (&config.listen_metrics_urls, Port::Monitoring, app(http(&[])), "listen-metrics-urls"),
+            (&config.listen_client_http_urls, CallerKind::Client, app(http(&config.host_whitelist)), "listen-client-http-urls"),
+            (&config.listen_metrics_urls, CallerKind::Monitoring, app(http(&[])), "listen-metrics-urls"),
         ] {
             waiting.serve(
                 bind_all(urls, &tls.client, config.socket_reuse_port, false).await.map_err(|err| err.of_setting(setting))?,
-                port,
+                kind,
                 &app,
             );
         }
@@ -98,13 +98,13 @@ impl Waiting {
         let router = add_service(Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, "")));
         let app = App { grpc: Some(Arc::new(router)), ..App::default() };
         let bound = bind_all(&config.listen_peer_urls, &tls.peer, config.socket_reuse_port, false).await;
-        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, Port::Peer, &app);
+        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, CallerKind::Peer, &app);
         Ok(())
     }
 
-    fn serve(&mut self, listeners: Vec<Listener>, port: Port, app: &App) {
+    fn serve(&mut self, listeners: Vec<Listener>, kind: CallerKind, app: &App) {
         let options = ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None };
-        let limits = Limits::of_port(port, &self.budget, options, self.closed.clone());
+        let limits = Limits::of_port(kind, &self.budget, options, self.closed.clone());
         self.serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
     }
 

@@ -126,7 +126,7 @@ pub struct Sled {
     /// change the content or the generation.
     state: RwLock<SledState>,
     /// A copy of the files as they were before opening, kept until the content is [accepted](Backend::accept).
-    copy: Mutex<Option<RetainedCopy>>,
+    retained_copy: Mutex<Option<RetainedCopy>>,
 }
 
 /// The state that the stores of one directory share.
@@ -264,7 +264,7 @@ impl Sled {
             rewritten_bytes: AtomicU64::new(0),
             changing: Mutex::default(),
             state: RwLock::new(SledState { live: Ok(live), rewrite: None, retired: None, aborted: None }),
-            copy: Mutex::new(copy),
+            retained_copy: Mutex::new(copy),
         }
     }
 
@@ -456,7 +456,7 @@ impl Backend for Sled {
     }
 
     fn accept(&self) -> Result<()> {
-        lock(&self.copy).take().map_or(Ok(()), RetainedCopy::release)
+        lock(&self.retained_copy).take().map_or(Ok(()), RetainedCopy::release)
     }
 
     fn close(&self) {
@@ -472,7 +472,7 @@ impl Backend for Sled {
         }
         self.values.close(!is_current);
         // A copy that is still retained means that the content was never accepted, so put back the files from before opening.
-        if let Some(Err(error)) = lock(&self.copy).take().map(RetainedCopy::restore) {
+        if let Some(Err(error)) = lock(&self.retained_copy).take().map(RetainedCopy::restore) {
             tracing::warn!(%error, "failed to restore the state from its retained copy; the next start will retry");
         }
     }

@@ -1,6 +1,6 @@
 //! The health model: a snapshot of facts, the conclusions that pure functions draw from it, and the status page. There are two kinds of
 //! conclusion. An *obstacle* is a reason why this process fails a health check. A *problem* is a finding for the operator, with a remedy.
-//! (The peer protocol's type [`Problem`] is unrelated: it is a reason why a server is *unfit* to lead.)
+//! A [`Cause`] is a reason why a server is *unfit* to lead.
 //!
 //! ```text
 //! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, log lines about leader changes
@@ -28,7 +28,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::proto::etcdserverpb::{Member, StatusResponse};
-use crate::proto::stream::Problem;
+use crate::proto::stream::Problem as Cause;
 use crate::runtime::environment;
 use crate::telemetry::metrics::backups::BackupState;
 use crate::telemetry::metrics::node::WriteAccess;
@@ -109,7 +109,7 @@ pub(crate) struct ServerAnswer {
     /// The newest log entry that the server has applied. A server running quorate's first release does not report this to its peers.
     pub applied: Option<u64>,
     /// Why the server is unfit to lead, if this node knows of a reason, such as a full or stalled disk.
-    pub problem: Option<Problem>,
+    pub problem: Option<Cause>,
 }
 
 impl ServerStatus {
@@ -174,7 +174,7 @@ impl Status {
 
     /// Why a server is unfit to lead; `None` if it is fit or does not answer. For this node's own server, the cause in the local health,
     /// which `/health` reports too, takes precedence over the one in the answer.
-    fn unfit_cause_of(&self, server: &ServerStatus) -> Option<Problem> {
+    fn unfit_cause_of(&self, server: &ServerStatus) -> Option<Cause> {
         let answer = server.answer.as_ref().ok()?;
         let is_own = answer.round_trip.is_none();
         // Only unfitness and a shortage of file descriptors or threads fail `Check::Routing`, so asking for that check skips unrelated

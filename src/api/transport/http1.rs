@@ -105,8 +105,6 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             Ok::<_, Infallible>(response)
         }
     });
-    // `is_probe` is unrelated to the probes above: it marks a connection that was admitted for one health check, although the port is
-    // *full*, that is, at its limit of connections.
     let mut connection = pin!(
         hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
@@ -115,7 +113,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEAD_BYTES_MAX)
             .half_close(true)
-            .keep_alive(!usage.is_probe())
+            .keep_alive(!usage.is_health_only())
             .serve_connection(TokioIo::new(io.clone()), service)
             .with_upgrades()
     );
@@ -154,7 +152,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
     // Let such a client close the connection first, so that it does not lose the response. A stopping server skips this wait, because an
     // idle client may take long to notice that its connection has ended. A full port skips it too, because it needs its few remaining slots
     // for health checks.
-    if may_have_input && !usage.is_probe() {
+    if may_have_input && !usage.is_health_only() {
         tokio::select! {
             biased;
             () = poll_fn(|cx| lock(&io.0).poll_peer_closed(cx)) => {}

@@ -357,12 +357,12 @@ impl Driver {
                 (engine.is_creating(), engine.deadline())
             };
 
-            // Wake up to repeat a progress request (`retry_at`), or when the member's confirmation of a watch is overdue (`silent_at`).
+            // Wake up to repeat a progress request (`retry_at`), or when the member's confirmation of a watch is overdue (`overdue_at`).
             let is_blocked = requests.capacity() == 0;
-            let silent_at = if is_creating { activity.last().map(|last| last + CREATE_TIMEOUT) } else { None };
+            let overdue_at = if is_creating { activity.last().map(|last| last + CREATE_TIMEOUT) } else { None };
             // A progress request cannot be repeated while the queue is full, or once it is closed because the call is ending.
             let retry_at = if is_blocked || requests.is_closed() { None } else { retry_at };
-            let wake_at = retry_at.into_iter().chain(silent_at).min();
+            let wake_at = retry_at.into_iter().chain(overdue_at).min();
 
             let end = tokio::select! {
                 biased;
@@ -385,10 +385,10 @@ impl Driver {
                 () = self.shared.has_work.notified() => None,
                 Ok(_) = requests.reserve(), if is_blocked => None,
                 slept = self.remote.timers.sleep(wake_at.map_or(Duration::ZERO, |at| at - now)), if wake_at.is_some() => {
-                    let is_silent = is_creating && !activity.is_within(CREATE_TIMEOUT);
+                    let is_overdue = is_creating && !activity.is_within(CREATE_TIMEOUT);
                     match slept {
                         Err(err) => Some(StreamEnd::Broken(err)),
-                        Ok(()) if is_silent => Some(StreamEnd::Broken(Error::Timeout)),
+                        Ok(()) if is_overdue => Some(StreamEnd::Broken(Error::Timeout)),
                         Ok(()) => None,
                     }
                 }

@@ -141,9 +141,9 @@ impl Census {
 }
 
 impl Admin {
-    /// Asks the nodes at these URLs, and all further nodes that their answers name, for their sources. Skips the addresses in `silent`.
-    pub(super) async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
-        let first = self.survey(urls, silent, &Scope::Sources { damaged: Vec::new() }).await;
+    /// Asks the nodes at these URLs, and all further nodes that their answers name, for their sources. Skips the addresses in `skipped`.
+    pub(super) async fn survey_sources(&self, urls: Vec<String>, skipped: &BTreeSet<String>) -> Census {
+        let first = self.survey(urls, skipped, &Scope::Sources { damaged: Vec::new() }).await;
 
         // Ask the nodes again if their answers have become stale during the wait for silent nodes. The second survey skips all addresses
         // that have failed, so it is quick. Also ask again if a node has found a damaged backup. The second request names that backup, so
@@ -153,17 +153,17 @@ impl Admin {
             return first;
         }
         let urls = first.nodes().map(|(url, _)| url).chain(first.unbound.iter().cloned()).collect();
-        let silent = silent.iter().chain(first.failures.keys()).cloned().collect();
-        let mut second = self.survey(urls, &silent, &Scope::Sources { damaged }).await;
+        let skipped = skipped.iter().chain(first.failures.keys()).cloned().collect();
+        let mut second = self.survey(urls, &skipped, &Scope::Sources { damaged }).await;
         second.failures.extend(first.failures);
         second.incomplete.extend(first.incomplete);
         second
     }
 
-    /// Asks the nodes at these URLs. Skips the addresses in `silent`, which have failed in an earlier survey.
-    pub(super) async fn survey(&self, urls: Vec<String>, silent: &BTreeSet<String>, scope: &Scope) -> Census {
+    /// Asks the nodes at these URLs. Skips the addresses in `skipped`, which have failed in an earlier survey.
+    pub(super) async fn survey(&self, urls: Vec<String>, skipped: &BTreeSet<String>, scope: &Scope) -> Census {
         let mut census = Census::default();
-        let mut seen = silent.clone();
+        let mut seen = skipped.clone();
         let mut queued: Vec<String> = urls.into_iter().filter(|url| seen.insert(url.clone())).collect();
         let mut requests = FuturesUnordered::new();
         loop {

@@ -71,8 +71,8 @@ pub struct RecoveryPlan {
     outline: Outline,
     subject: Subject,
     made: Instant,
-    /// The addresses that have not answered.
-    silent: BTreeSet<String>,
+    /// The addresses that failed during planning.
+    skipped: BTreeSet<String>,
     /// The addresses of the nodes that belong to no cluster.
     unbound: BTreeSet<String>,
 }
@@ -231,7 +231,7 @@ impl Admin {
             keep: keep.map(str::to_owned),
             subject,
             made: Instant::now(),
-            silent: census.failures.into_keys().collect(),
+            skipped: census.failures.into_keys().collect(),
             unbound: census.unbound,
         })
     }
@@ -304,8 +304,8 @@ impl Nodes<'_> {
     /// too few nodes.
     async fn add_rejoining(&mut self) {
         // `awaited` has the addresses to ask in the next round, and `unbound` those that were ever seen unbound. The first round also asks
-        // the addresses that were silent during planning, because a node closes its port for a moment when it changes its role.
-        let mut awaited: Vec<String> = self.plan.unbound.iter().chain(&self.plan.silent).cloned().collect();
+        // the addresses that failed during planning, because a node closes its port for a moment when it changes its role.
+        let mut awaited: Vec<String> = self.plan.unbound.iter().chain(&self.plan.skipped).cloned().collect();
         let mut unbound = self.plan.unbound.clone();
 
         let deadline = Instant::now() + REJOIN_TIMEOUT;
@@ -340,10 +340,10 @@ impl Transport for Nodes<'_> {
         let (plan, subject) = (self.plan, &mut self.subject);
 
         // A plan that is carried out at once need not wait for the silent nodes a second time.
-        let silent = if plan.made.elapsed() < ANSWER_AGE_MAX { plan.silent.clone() } else { BTreeSet::new() };
+        let skipped = if plan.made.elapsed() < ANSWER_AGE_MAX { plan.skipped.clone() } else { BTreeSet::new() };
         let mut urls = self.admin.known_urls().await;
         urls.extend(subject.nodes.keys().cloned());
-        let census = self.admin.survey_sources(urls, &silent).await;
+        let census = self.admin.survey_sources(urls, &skipped).await;
         subject.nodes.extend(census.nodes());
 
         // Check on the node that the confirmed plan has chosen, named `planned` here.

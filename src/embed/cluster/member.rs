@@ -65,7 +65,7 @@ pub(in crate::embed) fn nodes_of(decision: &Decision, members: &BTreeMap<u64, Me
 }
 
 /// How a promoted node joins the servers: it finds them at their last addresses, and at the entries of JOIN.
-pub(in crate::embed) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &ClusterView, own: &Url) -> Promotion {
+pub(in crate::embed) fn how_to_join(config: &EmbedConfig, grant: &PromotionGrant, known: &ClusterView, own: &Url) -> Promotion {
     let servers = known.servers.iter().map(|server| server.peer_url.clone());
     let mut peer_urls: Vec<String> = servers.chain(config.join_urls()).filter(|url| *url != own.to_string()).collect();
     peer_urls.sort();

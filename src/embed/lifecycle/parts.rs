@@ -33,7 +33,7 @@ use super::shutdown::{DRAIN, ShutdownLimit, stop_server};
 #[cfg(feature = "simulation")]
 use super::simulated;
 use crate::api::peer::bootstrap_router;
-use crate::api::{App, Limits, Listener, Port, ServeOptions, Serving};
+use crate::api::{App, CallerKind, Limits, Listener, ServeOptions, Serving};
 use crate::backup::{NodeSite, RunsSchedule};
 use crate::config::{Config, ETCD_VERSION};
 use crate::embed::backups::{self, NodeBackups};
@@ -44,7 +44,7 @@ use crate::embed::bootstrap::record_file;
 use crate::embed::bootstrap::saver::{Saver, SaverThread};
 use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::{Departure, NodeContext};
-use crate::embed::cluster::member::{member_id, other_voters, promotion, raft_cluster_id, server_config};
+use crate::embed::cluster::member::{how_to_join, member_id, other_voters, raft_cluster_id, server_config};
 use crate::embed::cluster::record::{CREATED_BEFORE_RECORDS, RecordStore};
 use crate::embed::cluster::recovery::RecoveryState;
 use crate::embed::config::EmbedConfig;
@@ -292,7 +292,7 @@ impl NodeParts {
         let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
         let router = bootstrap_router(&peer_port::handler(&self.node), defaults.warning_unary_request_duration, &metrics);
-        let limits = Limits::of_port(Port::Peer, &config.server.budget(), options, metrics.closed_connections());
+        let limits = Limits::of_port(CallerKind::Peer, &config.server.budget(), options, metrics.closed_connections());
         self.bootstrap_port = Some(Serving::start(listener, limits, App { grpc: Some(Arc::new(router)), http: None, ..App::default() }));
         Ok(())
     }
@@ -316,16 +316,16 @@ impl NodeParts {
         self.dir.locked.check_in_place()?;
         let node = &self.node;
         let known = node.known().ok_or(Error::Stopped)?;
-        let grant = node.driver.promotion.as_ref();
+        let promotion = node.driver.promotion.as_ref();
 
         // A restored cluster is *abandoned* if the cluster that it was to replace still ran. Its servers must never start.
         if let Some(reason) = node.recovery.abandoned() {
             return Err(Error::Failed(reason));
         }
 
-        // `grant` is this node's stored promotion, if any. The node is not a member if that promotion is for another cluster, or if its
-        // server was replaced: the server's data is gone, and the node is no longer listed as a server.
-        let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
+        // The node is not a member if its promotion is for another cluster, or if its server was replaced: the server's data is gone, and
+        // the node is no longer listed as a server.
+        let is_foreign = promotion.is_some_and(|promotion| raft_cluster_id(&known.decision) != Some(promotion.cluster));
         if is_foreign || (node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node)) {
             return Err(Error::Removed);
         }
@@ -333,16 +333,16 @@ impl NodeParts {
         // `started` is the id of the member that last ran in this directory, or 0. A new promotion has a new member id, so an earlier
         // member's run does not count.
         let started = node.record.started_member();
-        let has_run = started != 0 && grant.is_none_or(|grant| grant.member == started);
+        let has_run = started != 0 && promotion.is_none_or(|promotion| promotion.member == started);
         let member =
-            Config { divergence: node.profile().divergence(), ..server_config(config, &self.dir, node.me(), grant, &known, has_run)? };
+            Config { divergence: node.profile().divergence(), ..server_config(config, &self.dir, node.me(), promotion, &known, has_run)? };
 
         // `others` is a log index at which the cluster had other voters, or 0. It lets the server detect that its data was rolled back to a
         // time when it was the only voter.
         let others = other_voters(&known, node.me().node);
         let own = config.peer_url()?;
-        let origin = match grant {
-            Some(grant) => Origin::Promoted(promotion(config, grant, &known, &own), others),
+        let origin = match promotion {
+            Some(promotion) => Origin::Promoted(how_to_join(config, promotion, &known, &own), others),
             None => Origin::Founder(others),
         };
         Ok((member, origin))

@@ -350,7 +350,7 @@ impl ClusterMembership {
             if !self.ctx.leadership.is_leader() || !is_changing(self.ctx.raft.metrics().borrow_watched().membership_config.membership()) {
                 timers = StallTimers::default();
                 // Sleep while this member does not lead, or has no peers. Otherwise this returns at once.
-                self.ctx.leadership.leads().await;
+                self.ctx.leadership.until_leading_peers().await;
                 continue;
             }
 

@@ -118,13 +118,15 @@ impl PeerAddresses {
     async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
 
-        // One reverse lookup serves all names. It yields the first of the certificate's `names` that `covers` a name of the address. `own`
-        // stands for the address's names, or for one of them. `spellings` lets a wildcard also match such a name without its search domain.
+        // One reverse lookup serves all names. It yields the first of the certificate's `names` that `covers` a name of the address.
+        // `spellings` lets a wildcard also match such a name without its search domain.
         let covers = |name: &str, own: &String| match normalized(name) {
-            wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
+            wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|spelling| spelling.ends_with(&wildcard[1..])),
             name => name == *own,
         };
-        let reverse = resolver.names(ip).map(move |own| own.map(|own| names.iter().find(|name| own.iter().any(|own| covers(name, own)))));
+        let reverse = resolver
+            .names(ip)
+            .map(move |answer| answer.map(|own_names| names.iter().find(|name| own_names.iter().any(|own| covers(name, own)))));
         lookups.push(reverse.boxed());
         // Each name that is not a wildcard is also resolved forward.
         for name in names.iter().filter(|name| !name.starts_with("*.")).take(NAMES_MAX) {

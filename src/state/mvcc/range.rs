@@ -51,7 +51,8 @@ pub(crate) const HOLD_BYTES: usize = 8 << 20;
 /// The memory for a sort by value, in bytes. If the values are larger in total, the sort compares them a part at a time.
 const SORT_HOLD_BYTES: usize = 64 << 20;
 
-/// The maximum number of keys that a scan should collect; their hits take a few megabytes. See [`RangeScan::needs_walk`] for larger ranges.
+/// The maximum number of keys that a scan should collect; their hits take a few megabytes. See [`RangeScan::should_stream`] for larger
+/// ranges.
 const SCANNED_KEYS_MAX: usize = 64 * STEP_KEYS;
 
 /// The maximum number of keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
@@ -336,9 +337,8 @@ impl RangeScan {
     }
 
     /// Whether the caller should stream the Range through a [`RangeWalk`](super::range_walk::RangeWalk) instead of running this scan. That
-    /// is so if the Range returns too many keys to collect, and needs neither a sort nor a filter. Despite the name, this is unrelated to
-    /// the scan's own walk phase.
-    pub fn needs_walk(&self, store: &Store) -> bool {
+    /// is so if the Range returns too many keys to collect, and needs neither a sort nor a filter.
+    pub fn should_stream(&self, store: &Store) -> bool {
         let may_walk = self.sort.is_none() && !self.selects() && self.wanted() > SCANNED_KEYS_MAX;
         // `keys_in` counts the keys that are live now. At an older revision, keys that were deleted since may be live too.
         may_walk

@@ -51,8 +51,8 @@ struct Node {
     elements: usize,
 }
 
-/// One element of a leaf page, not the page itself: a key with its value, or the name and header of a nested bucket.
-struct Leaf {
+/// One element of a leaf page: a key with its value, or the name and header of a nested bucket.
+struct LeafElement {
     is_bucket: bool,
     key: Bytes,
     value: Bytes,
@@ -226,13 +226,17 @@ impl Node {
         Some(u64::from(high) << 32 | u64::from(low))
     }
 
-    fn leaf(&self, index: usize) -> Option<Leaf> {
+    fn leaf(&self, index: usize) -> Option<LeafElement> {
         // `offset` counts from the element itself. `key` and `value` are lengths, and the value follows the key.
         let ([flags, offset, key, value], at) = self.element(index)?;
         let key_at = at.checked_add(offset as usize)?;
         let value_at = key_at.checked_add(key as usize)?;
         let end = value_at.checked_add(value as usize).filter(|end| *end <= self.bytes.len())?;
-        Some(Leaf { is_bucket: flags & BUCKET != 0, key: self.bytes.slice(key_at..value_at), value: self.bytes.slice(value_at..end) })
+        Some(LeafElement {
+            is_bucket: flags & BUCKET != 0,
+            key: self.bytes.slice(key_at..value_at),
+            value: self.bytes.slice(value_at..end),
+        })
     }
 }
 
@@ -272,7 +276,7 @@ impl Cursor {
     }
 
     /// The next element of a leaf page, in key order. Unlike [`next`](Self::next), this includes nested buckets.
-    fn next_leaf(&mut self) -> Result<Option<Leaf>> {
+    fn next_leaf(&mut self) -> Result<Option<LeafElement>> {
         while let Some((node, next)) = self.nodes.last_mut() {
             let index = *next;
             *next += 1;
@@ -288,7 +292,7 @@ impl Cursor {
         Ok(None)
     }
 
-    fn at(&self, node: &Node, index: usize) -> Result<Leaf> {
+    fn at(&self, node: &Node, index: usize) -> Result<LeafElement> {
         node.leaf(index).ok_or_else(|| self.file.damaged(node.id, &format!("element {index} is out of bounds")))
     }
 

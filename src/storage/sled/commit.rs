@@ -1,8 +1,8 @@
 //! The write path of the on-disk backend. Large values are stored in append-only *value files*, and sled holds a pointer to each.
 //!
 //! [`Sled::commit`] writes a batch in these steps:
-//! 1. It allocates sled's disk space (the method `reserve`), and appends the large values to the value files. If the disk is full, it
-//!    retries while releasing the *reserve* (the field `shared.reserve`), a file of preallocated space.
+//! 1. It allocates sled's disk space, and appends the large values to the value files. If the disk is full, it retries while releasing
+//!    the *reserve*, a file of preallocated space.
 //! 2. It passes the batch, with pointers in place of the large values, to the live *generation*: the sled database in use. `live()` returns
 //!    that generation, or an error if it has failed or is being reopened.
 //! 3. It updates the *ledger*, which tracks each value file's live values.
@@ -95,7 +95,7 @@ impl Sled {
             + batch.deletes.iter().map(Vec::len).sum::<usize>();
 
         // Allocate sled's disk space first, so that a batch that is refused for lack of it has appended no values.
-        self.read().live()?.reserve(entry_bytes)?;
+        self.read().live()?.allocate(entry_bytes)?;
         let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
         for ((key, value), pointer) in large.into_iter().zip(pointers) {
             *value = pointer.encode(key);
@@ -134,9 +134,9 @@ impl Sled {
 
     /// Takes one step of freeing value files. Returns whether there was anything to do.
     pub(super) fn reclaim_step(&self, max_bytes: usize) -> Result<bool> {
-        // `self.copy` holds sled's files as they were before opening. Until the state is verified, the store may fall back to these files,
-        // so the values that they point to must stay in place.
-        if lock(&self.copy).is_some() {
+        // `self.retained_copy` holds sled's files as they were before opening. Until the state is verified, the store may fall back to
+        // these files, so the values that they point to must stay in place.
+        if lock(&self.retained_copy).is_some() {
             return Ok(false);
         }
         self.read().live()?;

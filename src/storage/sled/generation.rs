@@ -439,7 +439,7 @@ impl Generation {
     }
 
     /// Makes sure that there is disk space for a batch before sled gets it, because sled does not recover from a full disk.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<()> {
+    pub(super) fn allocate(&self, bytes: usize) -> Result<()> {
         let db = self.path.join("db");
         let meta = self.file.metadata().map_err(|e| Error::io("read the size of", &db, e))?;
         let size = meta.len();

@@ -53,7 +53,7 @@ impl Rewrite {
         if puts.peek().is_none() && deletes.peek().is_none() {
             return Ok(());
         }
-        self.to.reserve(bytes)?;
+        self.to.allocate(bytes)?;
         self.to.change(sled_batch(puts, deletes), bytes)
     }
 }
@@ -165,7 +165,7 @@ impl Sled {
             let mut batch = ::sled::Batch::default();
             small.into_iter().for_each(|(key, entry)| batch.insert(key, entry));
             moved.iter().for_each(|(key, pointer)| batch.insert(key.as_ref(), pointer.encode(key).as_ref()));
-            rewrite.to.reserve(chunk.bytes)?;
+            rewrite.to.allocate(chunk.bytes)?;
             rewrite.to.change(batch, chunk.bytes)?;
         }
 

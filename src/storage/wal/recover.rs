@@ -113,9 +113,9 @@ impl Replay {
         if log.is_empty() || (locations.first() <= log.first && locations.next() == log.next()) {
             return Ok(());
         }
-        // The missing entries are those before the first location. Despite its name, `missing` is the index just after them.
-        let missing = locations.first().min(log.next());
-        Err(format!("entries {} to {} are missing; they were not purged", log.first, missing.saturating_sub(1)))
+        // The missing entries are those before the first location.
+        let first_present = locations.first().min(log.next());
+        Err(format!("entries {} to {} are missing; they were not purged", log.first, first_present.saturating_sub(1)))
     }
 }
 

@@ -73,7 +73,7 @@ fn leaving_server_does_not_blame_the_others() {
 #[test]
 fn unfit_server_is_named_with_its_cause() {
     let mut status = healthy();
-    status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: Some(0), problem: Some(Problem::NotReplicating) });
+    status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: Some(0), problem: Some(Cause::NotReplicating) });
     let [problem] = &status.problems()[..] else { panic!("its lag must not be reported as a second problem") };
     assert_eq!((problem.id.as_str(), problem.title.as_str()), ("server-unfit", "Server n2 (2) is unfit"));
     assert!(problem.detail.contains("takes no entries"), "{}", problem.detail);
@@ -115,7 +115,7 @@ fn failed_checks_have_a_problem_on_the_page() {
         (LocalHealth { alarms: alarm(AlarmType::Corrupt, 2), ..well() }, &[Health], &["corrupt"]),
         (LocalHealth { alarms: alarm(AlarmType::Corrupt, 1), is_quarantined: true, ..well() }, &[Health, Serving, Writes], &["corrupt"]),
         (LocalHealth::of_client(alarm(AlarmType::Corrupt, 0)), &[Health, Writes], &["corrupt"]),
-        (LocalHealth { unfit: Some(Problem::Damaged), ..well() }, &[Health, Routing], &["server-unfit"]),
+        (LocalHealth { unfit: Some(Cause::Damaged), ..well() }, &[Health, Routing], &["server-unfit"]),
         (LocalHealth { is_disk_full: true, ..well() }, &[Health, Writes, Routing], &["read-only", "server-unfit"]),
         (LocalHealth { shortage: shortage(false), ..well() }, &[], &["shortage"]),
         (LocalHealth { shortage: shortage(true), ..well() }, &[Health, Writes, Routing], &["shortage"]),

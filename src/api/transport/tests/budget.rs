@@ -7,7 +7,7 @@ use flate2::write::GzEncoder;
 use tokio::time::sleep;
 
 use super::*;
-use crate::api::Port;
+use crate::api::CallerKind;
 use crate::budget::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 use crate::proto::etcdserverpb::{AuthenticateRequest, WatchRequest};
 
@@ -224,7 +224,7 @@ async fn full_port_answers_health_checks() {
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         assert!(response.contains(" 200 OK\r\n"), "{response}");
-        server.until(|server| server.limits.slots.free(Port::Probe) == 1).await;
+        server.until(|server| server.limits.slots.free(CallerKind::Probe) == 1).await;
     }
     assert_eq!(server.closed(), []);
 }
@@ -247,7 +247,7 @@ async fn answered_request_with_a_body_frees_the_slot_of_health_checks_at_once() 
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
     stream.read_to_end(&mut Vec::new()).await.unwrap();
-    assert_eq!(server.limits.slots.free(Port::Probe), 1);
+    assert_eq!(server.limits.slots.free(CallerKind::Probe), 1);
 }
 
 #[tokio::test]
@@ -259,6 +259,6 @@ async fn clients_cannot_keep_the_slots_of_health_checks() {
         stream.write_all(start).await.unwrap();
         sleep(2 * PROBE_TIMEOUT).await;
         assert_eq!(server.closed(), [(CloseReason::TooManyConnections, 1)], "{start:?}");
-        assert_eq!(server.limits.slots.free(Port::Probe), 1);
+        assert_eq!(server.limits.slots.free(CallerKind::Probe), 1);
     }
 }

@@ -98,7 +98,7 @@ fn changes_of_servers(has_backups: bool) -> Vec<Change> {
         Box::new(|status| status.health.is_short_of_memory = true),
         Box::new(|status| status.health.low_memory = Some(LowMemory { state_bytes: 1, limit: 2, ceiling: Some((3, 90)) })),
     ];
-    for cause in (1..20).filter_map(|number| Problem::try_from(number).ok()) {
+    for cause in (1..20).filter_map(|number| Cause::try_from(number).ok()) {
         let answer = ServerAnswer { round_trip: None, applied: None, problem: Some(cause) };
         changes.push(Box::new(move |status| status.servers[1].answer = Ok(answer)));
     }
