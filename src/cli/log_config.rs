@@ -47,7 +47,7 @@ impl LogConfig {
     pub(super) fn validate(&self) -> Result<()> {
         self.tracing.validate()?;
         let files = self.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
-        // Rotation needs exactly one file. Without any file it has no effect, and is refused with one output, but accepted with several.
+        // Rotation needs exactly one file. Like etcd, also accept several outputs without any file, although rotation then has no effect.
         if !self.rotation.is_enabled || files == 1 || (files == 0 && self.outputs.len() > 1) {
             return Ok(());
         }

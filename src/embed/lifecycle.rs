@@ -83,7 +83,7 @@ pub(crate) mod simulated;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// After its member was removed or found outdated, a node waits this long for another server to say whether it has to depart, and why.
-const VERDICT_WAIT: Duration = Duration::from_millis(2500);
+const DEPARTURE_WAIT: Duration = Duration::from_millis(2500);
 
 /// How long a client's start waits for its certificate, without which the servers refuse its first calls.
 const CERTIFICATE_WAIT: Duration = Duration::from_millis(1500);
@@ -549,7 +549,7 @@ impl Supervisor<'_> {
         if failure.as_ref().and_then(StartFailure::of).is_some_and(StartFailure::is_outdated) {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
-            self.wait_for_verdict(node).await;
+            self.wait_for_departure(node).await;
         }
 
         // Only a server has an *arbiter*, which compares its cluster with others. Here the arbiter has decided that another cluster
@@ -605,10 +605,10 @@ impl Supervisor<'_> {
     /// That task records `Departure::Outdated` only while `set_outdated(true)` is in effect. An answer after the wait thus does not count,
     /// because an operator may have put the data back by then. An unsupervised node never sets the flag, so it departs as `Outdated` only
     /// if its member was also removed.
-    async fn wait_for_verdict(&self, node: &NodeContext) {
+    async fn wait_for_departure(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);
-        self.control.stop.run_until_cancelled(timeout(VERDICT_WAIT, departure.wait_for(Option::is_some))).await;
+        self.control.stop.run_until_cancelled(timeout(DEPARTURE_WAIT, departure.wait_for(Option::is_some))).await;
         node.server.set_outdated(false);
 
         let is_replaced = *departure.borrow() == Some(Departure::Replaced);
@@ -694,7 +694,7 @@ impl Supervisor<'_> {
         // removed too (`Evicted`), which has to be stored.
         if !changes_role {
             let is_final = departure.wait_for(|departure| departure.is_some_and(|departure| departure != Departure::Replaced));
-            self.control.stop.run_until_cancelled(timeout(VERDICT_WAIT, is_final)).await;
+            self.control.stop.run_until_cancelled(timeout(DEPARTURE_WAIT, is_final)).await;
         }
 
         let departure = departure.borrow().unwrap_or(Departure::Replaced);

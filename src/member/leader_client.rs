@@ -21,7 +21,7 @@ pub(super) const CALL_KINDS: usize = 2;
 pub(super) enum Sent<T> {
     Done(T),
     /// The request was not executed, and can be retried.
-    Refused,
+    NotExecuted,
     /// The request may or may not have been executed.
     Unknown,
 }
@@ -109,19 +109,19 @@ impl LeaderClient {
 
     /// Sends a request that must not be executed twice. `limit` applies separately to connecting and to the call.
     pub async fn send<R: Request>(&self, request: R, limit: Duration) -> Sent<R::Response> {
-        let Some(link) = self.link() else { return Sent::Refused };
+        let Some(link) = self.link() else { return Sent::NotExecuted };
         let sending = async {
             // Without a connection nothing was sent, so the request may go to the next leader as soon as one is elected.
             let route = tokio::select! {
                 biased;
                 route = tokio::time::timeout(limit, link.connect(R::METHOD.lane())) => route,
-                () = self.ctx.leadership.until_deposed(link.id()) => return Sent::Refused,
+                () = self.ctx.leadership.until_deposed(link.id()) => return Sent::NotExecuted,
             };
-            let Ok(Ok(route)) = route else { return Sent::Refused };
+            let Ok(Ok(route)) = route else { return Sent::NotExecuted };
 
             match route.call(R::METHOD, request, limit).await {
                 Ok(response) => Sent::Done(response),
-                Err(CallError::Unserved(_)) => Sent::Refused,
+                Err(CallError::Unserved(_)) => Sent::NotExecuted,
                 Err(CallError::Failed(status)) => {
                     tracing::debug!(peer = %format_args!("{:x}", link.id()), error = %status, "a request to the leader has an unknown outcome");
                     Sent::Unknown

@@ -174,7 +174,7 @@ impl ClusterMembership {
         self.ctx.check_running()?;
         match self.change_as_leader(&change, Some(term)).await? {
             Sent::Done(_) => Ok(true),
-            Sent::Refused => Ok(false),
+            Sent::NotExecuted => Ok(false),
             Sent::Unknown => Err(ApplyError::TimeoutLeaderFail.into()),
         }
     }
@@ -229,7 +229,7 @@ impl ClusterMembership {
                 let sending = self.leader.send(request, remaining);
                 match sending.await {
                     Sent::Done(response) => response,
-                    Sent::Refused => ChangeResponse { index: 0, outcome: Some(Outcome::NotLeader(Nothing {})) },
+                    Sent::NotExecuted => ChangeResponse { index: 0, outcome: Some(Outcome::NotLeader(Nothing {})) },
                     // A response without an outcome counts as unknown below.
                     Sent::Unknown => ChangeResponse::default(),
                 }
@@ -243,8 +243,7 @@ impl ClusterMembership {
                     }
                     return Ok(id);
                 }
-                // `Outcome::Refused` is a failed check, as the text of an `ApplyError`, and is final. `Sent::Refused` above only means that
-                // the request was not executed, so it became `NotLeader`, which is retried.
+                // A check has failed. The text is that of an `ApplyError`.
                 Some(Outcome::Refused(text)) => return Err(refusal(&text).into()),
                 Some(Outcome::Ineligible(Ineligible { reason, what })) => return Err(Error::Ineligible { reason, what }),
                 Some(Outcome::NotLeader(_)) => {
@@ -282,13 +281,13 @@ impl ClusterMembership {
             let term = matches!(change, Change::Enlist(_)).then(|| self.ctx.leadership.term());
             self.change_as_leader(&change, term).await
         } else {
-            Ok(Sent::Refused)
+            Ok(Sent::NotExecuted)
         };
 
         let (index, outcome) = match sent {
             Ok(Sent::Done((index, id))) => (index, Outcome::Done(id)),
             // `change_as_leader` returns `Timeout` only if it has appended nothing, so the sender may retry.
-            Ok(Sent::Refused) | Err(Error::Timeout) => (0, Outcome::NotLeader(Nothing {})),
+            Ok(Sent::NotExecuted) | Err(Error::Timeout) => (0, Outcome::NotLeader(Nothing {})),
             Ok(Sent::Unknown) | Err(Error::Stopped) => (0, Outcome::Unknown(Nothing {})),
             Err(Error::Apply(refused)) => (0, Outcome::Refused(refused.to_string())),
             Err(Error::Ineligible { reason, what }) => (0, Outcome::Ineligible(Ineligible { reason, what })),
@@ -300,14 +299,14 @@ impl ClusterMembership {
     // ---- As the leader
 
     /// Executes a change while this member leads, and only in `term` if that is set. Returns the entry's index and the affected member's
-    /// id. `Sent::Refused` means that this member no longer leads, and has appended nothing; a failed check is an error instead.
+    /// id. `Sent::NotExecuted` means that this member no longer leads, and has appended nothing; a failed check is an error instead.
     async fn change_as_leader(&self, change: &Change, term: Option<u64>) -> Result<Sent<(u64, u64)>> {
         let leads = || self.ctx.leadership.is_leader() && term.is_none_or(|term| self.ctx.leadership.term() == term);
         // A new leader has heard from no member yet. Before it adds servers, it waits, so that it does not take live members for dead.
         if let Change::Enlist(servers) = change
             && !self.wait_for_contact(servers, leads).await?
         {
-            return Ok(Sent::Refused);
+            return Ok(Sent::NotExecuted);
         }
 
         let deadline = self.ctx.deadline();
@@ -321,7 +320,7 @@ impl ClusterMembership {
             let view = self.view();
             // Checked after taking the view, so that the view is known to be from this member's time as the leader.
             if !leads() {
-                return Ok(Sent::Refused);
+                return Ok(Sent::NotExecuted);
             }
             // There is no view while the previous change is in progress, so wait for that change to end.
             let Some(view) = view else {
@@ -357,7 +356,7 @@ impl ClusterMembership {
             if let (Change::Remove(_), Plan::Replace(next)) = (change, &plan)
                 && !self.prepare_departures(next).await
             {
-                return Ok(Sent::Refused);
+                return Ok(Sent::NotExecuted);
             }
 
             // After a timeout the entry may already be in the log, so the outcome is unknown.
@@ -370,7 +369,7 @@ impl ClusterMembership {
                         return Ok(Sent::Done((index, id)));
                     }
                     Appended::Again => self.ctx.pause(LEADER_RETRY).await?,
-                    Appended::NotLeader => return Ok(Sent::Refused),
+                    Appended::NotLeader => return Ok(Sent::NotExecuted),
                     Appended::Unknown => return Ok(Sent::Unknown),
                 },
                 Err(Error::Timeout) => return Ok(Sent::Unknown),

@@ -260,7 +260,7 @@ impl Proposer {
             {
                 (answer.outcomes, Reply::Unknown(Nothing {}))
             }
-            Sent::Refused => (Vec::new(), Reply::NotLeader(Nothing {})),
+            Sent::NotExecuted => (Vec::new(), Reply::NotLeader(Nothing {})),
             Sent::Done(_) | Sent::Unknown => (Vec::new(), Reply::Unknown(Nothing {})),
         };
 

@@ -93,9 +93,13 @@ impl Alarms {
             }
             // The quota disarms only its own alarms. A client may have disarmed this one meanwhile, and raised it again.
             AlarmAction::Deactivate if by_quota && !self.by_quota.contains_key(&id) => return Ok((Vec::new(), changes)),
-            // This guard removes the alarm. The arm is taken only if the alarm was not raised.
-            AlarmAction::Deactivate if !self.raised.remove(&(request.alarm, id)) => return Ok((Vec::new(), changes)),
-            AlarmAction::Deactivate => changes.push((alarm_name(&member), None)),
+            AlarmAction::Deactivate => {
+                let was_raised = self.raised.remove(&(request.alarm, id));
+                if !was_raised {
+                    return Ok((Vec::new(), changes));
+                }
+                changes.push((alarm_name(&member), None));
+            }
         }
 
         // The quota no longer owns an alarm that a client has raised or that was disarmed.

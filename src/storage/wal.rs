@@ -533,18 +533,15 @@ impl Wal {
     pub fn truncate_after(&self, index: Option<u64>, done: WriteCallback) -> Result<()> {
         let mut state = self.shared.lock();
         let log = &state.log;
-        // Find the new value of `log.last`, which is itself an `Option`. The arms are, in order: `index` is beyond the end; it is in the
-        // log; it is the last purged entry; the whole log is removed. Any other truncation would reach into purged entries, and gives
-        // `None`.
+        let into_purged = || Error::Failed(format!("truncate the log after {index:?}: it starts at {} after a purge", log.first));
+        // The new last entry. The arms are, in order: `index` is beyond the end; it is in the log; it is the last purged entry; the whole
+        // log is removed.
         let last = match index {
-            Some(index) if index >= log.next() => Some(log.last),
-            Some(index) if index >= log.first => state.terms.get(index).map(Some),
-            Some(index) if log.purged.is_some_and(|purged| purged.index == index) => Some(log.purged),
-            None if log.purged.is_none() => Some(None),
-            _ => None,
-        };
-        let Some(last) = last else {
-            return Err(Error::Failed(format!("truncate the log after {index:?}: it starts at {} after a purge", log.first)));
+            Some(index) if index >= log.next() => log.last,
+            Some(index) if index >= log.first => Some(state.terms.get(index).ok_or_else(into_purged)?),
+            Some(index) if log.purged.is_some_and(|purged| purged.index == index) => log.purged,
+            None if log.purged.is_none() => None,
+            _ => return Err(into_purged()),
         };
         let request = WriteRequest::Truncate(last);
         self.admit_control(&state, &request)?;

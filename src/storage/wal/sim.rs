@@ -413,7 +413,7 @@ impl DiskFile for SimFile {
         let start = offset as usize;
         let file = inner.inodes.get_mut(&self.inode).expect("open");
         let end = start + buf.len();
-        assert!(end <= file.live.len() || offset == 0, "write beyond the reserved length: {end} > {}", file.live.len());
+        assert!(end <= file.live.len(), "write beyond the reserved length: {end} > {}", file.live.len());
         file.live[start..end].copy_from_slice(buf);
         for sector in start / SECTOR..end.div_ceil(SECTOR) {
             let version = file.live[sector * SECTOR..((sector + 1) * SECTOR).min(file.live.len())].to_vec();

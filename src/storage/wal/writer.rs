@@ -155,7 +155,7 @@ impl LogWriter {
     }
 
     /// The version of the committed id in the mark after the last frame, or `None` if there is no such mark yet.
-    fn marked(&self) -> Option<u64> {
+    fn marked_version(&self) -> Option<u64> {
         self.marked.then_some(self.marked_committed)
     }
 
@@ -166,7 +166,7 @@ impl LogWriter {
     /// The log's fatal error.
     #[cfg(feature = "simulation")]
     pub(super) fn take_task(&mut self, napped: bool) -> crate::error::Result<Option<WriterTask>> {
-        let marked = self.marked();
+        let marked = self.marked_version();
         let mut state = self.shared.lock();
         let due = Self::next_task(&mut state, &mut self.taken, marked, napped).map_err(|stop| stop.error)?;
         state.sleep = match due {
@@ -202,7 +202,7 @@ impl LogWriter {
     /// still no task, it sleeps *deeply*, until it is woken.
     fn wait_for_task(&mut self) -> Result<WriterTask, WriterStop> {
         let mut napped = false;
-        let marked = self.marked();
+        let marked = self.marked_version();
         let mut state = self.shared.lock();
         loop {
             if let Some(task) = Self::next_task(&mut state, &mut self.taken, marked, napped)? {
@@ -470,7 +470,7 @@ impl LogWriter {
 
     /// Makes the mark durable, so that damage to the last frame is not mistaken for a torn write.
     fn close(&mut self) -> Result<(), WriterStop> {
-        if self.marked() != Some(self.shared.lock().committed_version) {
+        if self.marked_version() != Some(self.shared.lock().committed_version) {
             self.mark()?;
         }
         if !self.mark_synced {
