@@ -94,8 +94,7 @@ const JSON_EXPANSION: usize = 2;
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
-/// The largest message that is always collected in memory when its [`Framing`] asks for that. Each framing has its own rule for larger
-/// ones.
+/// A message up to this size may always be joined in memory, to be sent as one chunk or WebSocket message.
 const JOINED_BYTES_MAX: usize = 16 << 20;
 
 /// How a large message is sent. A message is *large* if it exceeds [`PIECE_BYTES`], and is then printed in *pieces* of that size. A
@@ -106,10 +105,10 @@ const JOINED_BYTES_MAX: usize = 16 << 20;
 enum Framing {
     /// Each piece is a part, and is sent as soon as it is printed.
     Pieces,
-    /// The message is one part. It falls back to `Pieces` if it exceeds [`JOINED_BYTES_MAX`], and its JSON might take more than half of the
-    /// memory pool for clients.
+    /// The pieces are joined into one part. They are sent as `Pieces` instead if two conditions both hold: the message exceeds
+    /// [`JOINED_BYTES_MAX`], and its JSON might take more than half of the memory pool for clients.
     Chunks,
-    /// The message is one part. A message beyond [`JOINED_BYTES_MAX`] is rejected.
+    /// The pieces are joined into one part. A message beyond [`JOINED_BYTES_MAX`] is rejected.
     WebSocket,
 }
 

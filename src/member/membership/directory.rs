@@ -92,8 +92,8 @@ impl ClusterMembership {
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
             // A member that is listed as voting may have run before and lost its data. So a process without data refuses to join as that
-            // member. But a member that was added as a voter (`voter_to_be`) may be a Raft voter even before its first start, and must be
-            // able to join. Such a member is therefore listed as voting only once it has published itself.
+            // member. But a member that was added as a voter (`voter_to_be`) votes before its first start, unless that would raise the
+            // quorum. It must be able to join, so it is listed as voting only once it has published itself.
             let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
@@ -145,9 +145,9 @@ impl ClusterMembership {
         Some((member_label(id, name, ""), Condition::decode(&answer.condition?[..]).ok()?.backups?))
     }
 
-    /// Publishes this member's name and client URLs through the log. A sole member does so only once it has a peer. A member that was added
-    /// as a voter (`voter_to_be`) may be a Raft learner until it has caught up. Such a member publishes itself only after its promotion,
-    /// because published members count as started.
+    /// Publishes this member's name and client URLs through the log. A sole member does so only once it has a peer. If a new voter would
+    /// raise the quorum, it is a Raft learner until it has caught up. It publishes itself only after its promotion, because clients take a
+    /// published member for a running voter.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;

@@ -36,7 +36,8 @@
 //!
 //! # Invariants
 //! - The fork from an ancestor never moves. It marks the ancestor's last entry that the timeline is known to contain.
-//! - The parent is the first ancestor in the list.
+//! - The parent is the first ancestor in the list. The other forks are only roughly ordered by age, because a restore moves the forks from
+//!   all timelines that it finds in the backup store to the front, behind the parent.
 //!
 //! # Caveats
 //! - Release 0.1.4 records no forks, and drops existing forks when it passes a timeline on. The forks are then derived from the timeline's
@@ -90,8 +91,8 @@ impl Fork {
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
     }
 
-    /// Returns this claim in the form in which a new timeline inherits it. If B claims A, and C replaces B without containing B's writes,
-    /// then C claims A too. (In the module's example C does contain B's writes, so it keeps B's fork unchanged.)
+    /// Converts a claim of a cluster that is replaced without being continued, as in a second rollback. Suppose that B claims A, and C
+    /// replaces B but has none of B's writes. Then C claims A too, with the fork that this returns.
     ///
     /// Consent to lose all of A's writes carries over. Consent to lose only A's *suffix*, the writes that B lacked, does not, because C may
     /// lack more than that suffix.
@@ -146,17 +147,16 @@ pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u6
 /// all older claims, which were inherited through it. If an operator restores C of the module's example as E, with `--rejoin`, then E's
 /// family is A B C E, and its stated family is C E.
 pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
-    // The newest forks come first, so collect the claims up to the first self-restore.
+    // Collect the claims up to the first self-restore.
     let mut stated: Vec<Fork> = Vec::new();
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
-        // A cluster that begins a new timeline while it runs also makes an automatic fork, but from its own cluster id. So a fork can be a
-        // self-restore only if it is from a cluster other than this one and those in `stated`.
+        // Not every automatic fork is a self-restore. A running cluster also begins a new timeline if its backup store contradicts its
+        // log, as after its machines were reverted. That fork has the cluster's own id, so skip this cluster and those in `stated`.
         let is_from_further_cluster = family(cluster_id, &stated).all(|id| id != fork.cluster_id);
         let is_self_restore = fork.is_ancestor && fork.kind() == ForkKind::Automatic && is_from_further_cluster;
 
         if is_self_restore {
-            // The order is not exact: a restore moves the forks from all timelines that it finds in the backup store to the front. So
-            // `stated` may hold claims that are older than the self-restore, and those have to go.
+            // The forks are only roughly ordered, so remove any claims in `stated` that are older than the self-restore.
             stated.retain(|claim| {
                 if claim.is_ancestor {
                     // Revisions rise across restores, so an ancestor that is older than the self-restore has a lower revision.

@@ -167,7 +167,8 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             warning(id, "The root password that is set does not log in", detail, action)
         }
         NodeWarning::SettingMisread(_) => {
-            warning(id, "A setting is not read as it was meant", detail, "Write the value as it is in use, or move the data.")
+            let action = "Change the setting to the value that is in use, or move the files or keys to the place that you meant.";
+            warning(id, "A setting is not read as it was meant", detail, action)
         }
         NodeWarning::DuplicateNode(_) => {
             let action = "Stop the copy, and move its data directory away. Keep it if both have accepted writes (docs/embedding.md).";
@@ -413,7 +414,10 @@ impl Status {
         // A `Waiting` member waits either for its cluster, with `--initial-cluster-state=auto` (`is_auto`), or to convert etcd's data.
         if self.role == NodeRole::Waiting {
             let action = if self.notes.is_auto {
-                let store = if self.notes.has_backup_store { " and their backup store. A watch of that store ends by itself" } else { "" };
+                let store = match self.notes.has_backup_store {
+                    true => " and their backup store. If a member waits to see whether another cluster writes backups, let it finish",
+                    false => "",
+                };
                 format!(
                     "Start all members of `--initial-cluster`, and check that they reach each other's peer ports{store}. If the others' \
                      data is lost for good, `quorate cluster recover` shows what is left (docs/recovery.md)."
@@ -633,7 +637,8 @@ impl Status {
         let setting = self.memory_setting();
         let action = format!(
             "Give the servers more memory, raise `{setting}` and any ceiling, and restart them one at a time. Or revoke leases or delete \
-             keys, and compact the history after one further write: `quorate usage {}` shows the keys.",
+             keys, which `quorate usage {}` shows. Then write one more key and compact the history: a compaction keeps the keys that \
+             its own revision has deleted.",
             self.endpoints()
         );
         Some(warning("low-memory", "Keys and leases leave too little memory", detail, action))
