@@ -18,8 +18,7 @@
 //!   automatic promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
 //! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions:
 //!   - A removal can have the effect that a pending member would no longer raise the quorum: for example, three voters need the same quorum
-//!   as two. The member
-//!     is then promoted without further waiting, but that takes one more commit after the removal.
+//!     as two. The member is then promoted without further waiting, but that takes one more commit after the removal.
 //!   - If two pending members are running, both are normally promoted before they have the log. But while a voter is down, they wait until
 //!     one of them has the log.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
