@@ -112,7 +112,7 @@ impl Fitness {
     fn is_receiving(&self, id: u64) -> bool {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;
-        if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_receiving_snapshot()) {
+        if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
             // A snapshot is in flight. Only peer streams report the progress of a transfer. So if the link has none (`round_trip` is
             // `None`), assume that the snapshot is progressing.
             return link.round_trip().is_none() || link.has_transferred_within(timeout);

@@ -151,7 +151,7 @@ impl PeerMetrics {
     }
 
     /// Whether a snapshot is being sent to the member.
-    pub fn is_receiving_snapshot(&self) -> bool {
+    pub fn is_sent_snapshot(&self) -> bool {
         self.sent_snapshots.in_flight.load(Ordering::Relaxed) > 0
     }
 
