@@ -134,12 +134,12 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         owner.give(&working);
         restored.server.aside = install_staged(data_dir)?;
 
-        // A server that restarts asks only the other servers and `JOIN` for a successor. It hears of any other node only when that node
-        // polls it, and by then a majority of the old servers may have elected a leader.
+        // A server that restarts asks only the other servers and `JOIN` for a successor, so a majority of old servers could elect a leader
+        // first. This node polls `JOIN`, and a node that has joined it then tells the old servers.
         if options.rejoin && was_client && !config.join_urls().contains(&peer_url) {
             tracing::warn!(
-                "this node was a client, and JOIN does not list its address. Start any old servers one at a time, each once the previous \
-                 one is in `quorate node list`: together they may serve the old data before they hear of this node"
+                "this node was a client, and JOIN does not list its address, so old servers may serve their data before they hear of it. \
+                 After this node, start only one node of JOIN. Start the others once `quorate node list` shows that node as a client"
             );
         }
         Ok(restored)

@@ -526,7 +526,7 @@ async fn rollback_that_started_out_of_reach_is_reported_until_it_is_chosen() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn rollback_on_a_client_outside_join_advises_the_order_of_starts() {
-    const ADVICE: &str = "one at a time";
+    const ADVICE: &str = "start only one node of JOIN";
     let store = tempfile::tempdir().unwrap();
     let mut fleet = loopback_fleet(binary(), 4, 3);
     let client = 3;
@@ -548,10 +548,11 @@ async fn rollback_on_a_client_outside_join_advises_the_order_of_starts() {
 
     fleet.start(&[client]);
     let cluster = until_writable(&fleet, &[client]).await;
-    for server in SERVERS {
-        fleet.start(&[server]);
-        assert_eq!(until_writable(&fleet, &[client, server]).await, cluster);
-    }
+    let (relay, others) = SERVERS.split_at(1);
+    fleet.start(relay);
+    until_role(&fleet, relay, "client").await;
+    fleet.start(others);
+    assert_eq!(until_writable(&fleet, &all).await, cluster);
     for node in all {
         assert!(!has_warning(&fleet.health(node).await, "writes-set-aside"));
     }

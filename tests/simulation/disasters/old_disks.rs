@@ -112,8 +112,9 @@ async fn roll_back(site: &Site, absent: usize, intent: Intent, replaced: &[Clust
 
     restored_hosts.iter().for_each(|host| site.start(*host));
     site.until("the restored cluster takes a write", async || site.write(hosts[0]).await).await?;
-    // After a restore on a client outside `JOIN`, the command advises to start the others one at a time.
-    for group in hosts.chunks(if is_unknown_to_servers { 1 } else { hosts.len() }) {
+    // After a restore on a client outside `JOIN`, the command advises to start one node of `JOIN` before the others.
+    let relay = hosts.iter().copied().find(|host| is_unknown_to_servers && *host < CORE);
+    for group in [relay.as_slice(), &hosts] {
         group.iter().for_each(|host| site.start(*host));
         let have_joined = async || group.iter().all(|host| site.cluster_of(*host) == site.cluster_of(hosts[0]));
         site.until("the other machines join the restored cluster", have_joined).await?;
