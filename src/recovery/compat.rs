@@ -7,8 +7,8 @@ use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile};
 use crate::raft::timeline::forks;
 
 impl LogSummary {
-    /// The summary of a log that ends at `end`, in a cluster that has replaced the `former` ones. The real forks are unknown, so each
-    /// assumed fork keeps nothing of any timeline (0) of its former cluster: all those writes count as missing.
+    /// The summary of a log that ends at `end`, in a cluster that has replaced the `former` ones. The real forks are unknown, so all
+    /// writes of the former clusters count as missing. In each assumed fork, the timeline id 0 stands for all timelines of a cluster.
     pub(crate) fn assumed(cluster_id: u64, end: Option<LogEnd>, former: &[u64]) -> LogSummary {
         let forks = former.iter().filter(|id| **id != cluster_id).map(|id| Fork::replacing(*id, 0, Consent::LostSuffix)).collect();
         LogSummary { cluster_id, end, last_write: end, forks, ..LogSummary::default() }
@@ -47,9 +47,9 @@ impl LogSummary {
 
 impl ServerProfile {
     /// A stand-in profile for a server that sends none, and whose cluster has served. Such a server joins a successor regardless of its own
-    /// writes, so the profile places those writes before any fork.
+    /// writes. The profile therefore claims a last write at entry 0, which every successor contains, so that the rule finds no loss.
     pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> ServerProfile {
-        // The real end is unknown. This placeholder makes `has_served` true, and the last write is put at entry 0, which no fork precedes.
+        // The real end is unknown. This placeholder makes `has_served` true.
         let end = Some(LogEnd { term: 0, index: u64::MAX });
         let log_summary =
             LogSummary { last_write: Some(LogEnd::default()), has_majority: has_quorum, ..LogSummary::assumed(cluster_id, end, former) };

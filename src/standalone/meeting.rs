@@ -37,14 +37,14 @@ pub(super) struct Visitor<'a> {
 impl Visitor<'_> {
     /// Asks the `peers`, and applies the rule to each.
     pub async fn meet(&self, peers: &[Peer]) -> Vec<Answer> {
-        let has_majority = || self.arbiter.profile().log_summary.map(|log_summary| log_summary.has_majority);
-        let sent_majority = has_majority();
+        // Whether a majority of this member's cluster runs; `None` while the member has not read its log summary.
+        let known_majority = || self.arbiter.profile().log_summary.map(|log_summary| log_summary.has_majority);
+        let sent = known_majority();
         let answers = self.visit(peers).await;
 
-        // This member's server has not started yet. The member reads its log summary only once it meets another cluster, and learns whether
-        // a majority of its own cluster runs only once its peers answer. If the first round has changed either, send the profile again: the
-        // other cluster needs both for its verdict before this member serves.
-        if sent_majority == has_majority() { answers } else { self.visit(peers).await }
+        // The first round may make the member read its log summary, or reveal a majority. Another cluster needs both facts for its verdict,
+        // so send the profile again if they have changed.
+        if sent == known_majority() { answers } else { self.visit(peers).await }
     }
 
     async fn visit(&self, peers: &[Peer]) -> Vec<Answer> {

@@ -13,10 +13,10 @@
 //! the incarnation that it expects of the callee, so that a member that lost its data refuses calls itself. An older copy of the same
 //! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
-//! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. That window is short, because
-//! a member proposes the entry as soon as it has caught up. However, the third and the fifth voter join without a phase as a learner, and
-//! so may vote before they have caught up. After an undetected loss, the member can rejoin only once the others have elected a leader
-//! without its vote. That leader's messages then reveal whether the member has lost entries that it had acknowledged.
+//! The incarnation cannot reveal a loss that happens before the other members have applied that entry. This window is short, because a
+//! member proposes the entry as soon as it has caught up. It may have voted by then: a new voter that does not raise the quorum is never a
+//! learner. The join limits the risk: a member without data waits until a peer reports a leader, which the others must elect without its
+//! vote. That leader's messages then show whether the member has lost entries that it had acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;

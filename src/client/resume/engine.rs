@@ -129,8 +129,8 @@ struct OpenWatch {
     first_sent: i64,
     /// The watch's position at the creation. Earlier events are only replayed for the detection of a restore, and are not delivered.
     first_delivered: i64,
-    /// How many of the stream's progress responses may answer requests that were sent before this watch's create request. Only the
-    /// responses after those are known to cover the watch.
+    /// A position in the count of the stream's progress responses. A response up to this position can belong to a request that was sent
+    /// before the watch was created, so only later responses cover the watch.
     progress_horizon: u64,
     /// The events of a revision that continues in the next response.
     fragments: Fragments,
@@ -583,8 +583,8 @@ impl Watch {
             return;
         }
 
-        // A watch that continues from a listing of its keys expects unknown events in its first replay, because a listing shows no
-        // deletions. That replay is now over, so from here on an unknown event reveals a restore.
+        // `listed` is the revision of the Range from which the watch has started, as in `list_then_watch`. A Range shows no deletions, so
+        // replayed events up to that revision may be unknown. The replay is now over, and 0 ends that exception.
         if is_synced {
             self.cursor.seen.listed = 0;
         }

@@ -1,6 +1,6 @@
 //! Decides whether a leader should keep leading. This module performs no I/O and reads no clock.
 //!
-//! Each member reports its *condition*: its most serious problem, and the healthy voters that it reaches, including itself. A member
+//! Each member reports its *condition*: its most serious problem, and the fit voters that it reaches, including itself. A member
 //! without a problem is *fit*. A leader *serves* a voter that it reaches, unless that voter reports that its requests fail or that entries
 //! do not arrive.
 //!
