@@ -49,7 +49,7 @@ const INSTALL_WAIT: Duration = Duration::from_millis(100);
 /// How long a snapshot waits for its next chunk before it is dropped. A sender that continues after that must start over.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A leader that has been silent about a snapshot for this long is not expected to send one.
+/// How long a snapshot counts as offered after the leader's last `PutSnapshot` call.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often unused snapshots and stores are released.
@@ -242,7 +242,7 @@ impl SnapshotReceiver {
             }
         };
 
-        // If the member stops meanwhile there will be no outcome.
+        // The wait may end without an outcome: it has timed out, or the member has stopped. Both are reported as pending.
         let _ = tokio::time::timeout(INSTALL_WAIT, done.wait_for(Option::is_some)).await;
         let outcome = done.borrow().clone();
         answer(match outcome {

@@ -43,9 +43,9 @@ impl Answer {
     }
 
     /// The profile of a member with data: the facts about its cluster that [recovery](crate::recovery) compares. A member that runs release
-    /// 0.1.4, or without `auto`, sends no profile. A stand-in is then built from its `predecessors`, the clusters that its cluster
-    /// replaces. There is no stand-in, and the result is `None`, if the member is not running or is *blank*: it has yet to receive an entry
-    /// that could hold a write.
+    /// 0.1.4, or without `initial-cluster-state=auto`, sends no profile. A stand-in is then built from its `predecessors`, the clusters
+    /// that its cluster replaces. There is no stand-in, and the result is `None`, if the member is not running or is *blank*: it has yet to
+    /// receive an entry that could hold a write.
     pub fn profile(&self) -> Option<ServerProfile> {
         self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
@@ -54,7 +54,7 @@ impl Answer {
         })
     }
 
-    /// Whether the answering process has another member at one of these URLs in its `initial-cluster` or in its membership.
+    /// Whether the answering process knows a member other than itself at one of these URLs, from its `initial-cluster` or its membership.
     pub fn lists(&self, urls: &[String]) -> bool {
         let members = self.running().into_iter().flat_map(|member| &member.membership);
         self.details.listed.iter().chain(members).any(|peer| peer.is_at(urls) && !peer.is_at(&self.peer.peer_urls))
@@ -150,7 +150,8 @@ impl Caller {
                         let request = Request { peer_url: url.clone(), order, ..self.sender.clone() };
                         let response = channel.call(limit, |transport| async move { StandaloneClient::new(transport).call(request).await });
                         return response.await.map_err(|status| match status.code() {
-                            // Earlier releases refuse a call that lacks a member's ids.
+                            // `Unimplemented`: the port lacks this service. `FailedPrecondition`: the peer port of an earlier release
+                            // refuses any call without member ids in its headers.
                             Code::Unimplemented | Code::FailedPrecondition => {
                                 format!("{url} is no peer port, runs etcd, is converting etcd's data, or runs an earlier release")
                             }

@@ -98,9 +98,9 @@ pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 102
 /// The reads of such requests have further limits: see `range::InlineBudget`.
 pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 
-/// The number of revisions that a compaction removes from the index before it marks their records as dead in the history. Their list takes
-/// 16 MiB. The number is lower if the history has little memory for unwritten records. It may be exceeded by the revisions of one step or
-/// of one key.
+/// The number of revisions that a compaction removes from the index before it marks their records as dead in the history. A list of that
+/// many takes 16 MiB, so a lower limit applies if the history has little memory for unwritten records. The last step may overshoot the
+/// limit.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
 /// Limits on the number of a writer's events, and on the bytes of its deleted keys. Beyond either limit, a [sparing](Writer::sparing)
@@ -247,7 +247,8 @@ struct DeletionCost {
 struct Compaction {
     /// The revision of the last compaction that was completed since startup; -1 if there is none.
     done: i64,
-    /// The revision of the last compaction that was [hashed](hash), or is being hashed.
+    /// The requested revision for which the last pass was started. That revision is not [hashed](hash) again if a pin makes further passes
+    /// necessary.
     hashed: i64,
     pass: Option<Pass>,
 }
@@ -393,7 +394,7 @@ impl Store {
         read(&self.state).revision
     }
 
-    /// The newest revision, and the revision of the last compaction (-1 if there was no compaction).
+    /// The newest revision, and the revision of the last requested compaction (-1 if there was none).
     pub fn revisions(&self) -> (i64, i64) {
         let state = read(&self.state);
         (state.revision, state.compacted)
@@ -418,8 +419,8 @@ impl Store {
 
         let history = self.history.stats();
         let state = read(&self.state);
-        // Count the records that are in such lists: all records except those that the index's entries hold inline. Each entry holds one
-        // revision inline, and the entry of a deleted key holds two. There is at most one list per listed record, and per entry.
+        // Estimate the records that are in such lists: all except those that the index's entries hold inline, one for a live key and up to
+        // two for a deleted key. There are no more lists than listed records, and no more than entries.
         let deleted_keys = state.index.len() - state.index.live();
         let listed = (history.live_records as usize).saturating_sub(state.index.len() + deleted_keys);
         let lists = listed * OLDER_REVISION_BYTES + listed.min(state.index.len()) * LIST_BYTES;
@@ -486,7 +487,7 @@ impl Store {
     }
 
     /// Whether a compaction at `at` keeps a record, regardless of the compaction's progress. `at` must be [pinned](Self::pin), so that no
-    /// later compaction starts.
+    /// compaction goes beyond it.
     ///
     /// # Errors
     /// Fails if a record cannot be read.

@@ -95,7 +95,8 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
         () = parent_exited, if !command.keep_running => "its parent has exited; --detach keeps it running".into(),
     };
     if command.keep_running {
-        // Nobody reads the standard error of a detached server, so use the log. Log an error, because the default level hides all else.
+        // Nobody reads the standard error of a detached server, so use the log, which may go to a file. The test server's default log level
+        // shows only errors.
         tracing::error!("stopping, because {reason}");
     } else {
         say(&format!("stopping, because {reason}"));

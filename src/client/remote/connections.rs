@@ -271,8 +271,8 @@ impl Connections {
         Err(Error::Unavailable(if errors.is_empty() { NO_ENDPOINTS.into() } else { errors.join("; ") }))
     }
 
-    /// Chooses the destination of the next connection: the preferred one, or else the one after the last failure. `None` means the start of
-    /// the list. Also forgets the destinations that are gone.
+    /// Chooses the destination of the next connection: the preferred one, which then ceases to be preferred, or else the one after the last
+    /// failure. `None` means the start of the list. Also forgets the destinations that are gone.
     fn first_to_try(&self) -> Option<Destination> {
         if self.pinned.is_none() {
             self.addresses.retain(&self.endpoints());

@@ -121,7 +121,8 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     if config.previous_token.is_set() && !config.token.is_set() {
         return invalid("KV_PREVIOUS_TOKEN is set, and KV_TOKEN is not; set both");
     }
-    // Any mode but `Auto` asks for certificates from the token. That needs a token, and excludes certificate files.
+    // `Prepare` and `Required` demand certificates from the cluster's own CA, so they need a token, and exclude certificate files. `Auto`
+    // adapts to the other settings.
     match config.tls_mode {
         TlsMode::Auto => {}
         _ if !config.tls.is_empty() => {

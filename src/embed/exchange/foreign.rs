@@ -1,13 +1,13 @@
 //! Handles the messages of other clusters' nodes.
 //!
-//! A restored cluster may replace earlier clusters. It is then their *successor*, and together they are a *family*. Two clusters of one
-//! family are handled by the [rule](crate::recovery::rule), which compares summaries of their logs and yields a verdict. A server's
-//! *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other, and `Join` that
-//! this node gives up its cluster for the other.
+//! A restored cluster may replace earlier clusters. It is then their *successor*, and together they are a *family*. The
+//! [rule](crate::recovery::rule) decides between two clusters that are of one family, or [list each other](are_listed_together). It
+//! compares summaries of their logs, and yields a verdict. A server's *arbiter* applies the rule, and stores the verdicts. The verdict
+//! `Apart` means that neither cluster affects the other, and `Join` that this node gives up its cluster for the other.
 //!
-//! If the rule leaves two clusters apart, but they have the same `JOIN` list and the younger one has started empty, the older cluster stops
-//! the younger one's writes. If the older cluster has no quorum, that block is a *claim*, which expires when the older cluster's servers
-//! fall silent.
+//! After the verdict `Apart`, this cluster still becomes read-only if it has started empty, and the other is older and has the same `JOIN`
+//! list. If the older cluster has a quorum, that lasts until an operator resumes the writes. If not, the block is only a *claim*, which
+//! expires when the older cluster's servers fall silent.
 //!
 //! A *report* is a node's description of itself. A `member` id of 0 in it means that the sender is a client.
 
@@ -27,8 +27,8 @@ use crate::recovery::rule::{self, Meeting, Verdict};
 /// Applies the [rule](crate::recovery::rule) to another cluster, whose id is `cluster`. One of its nodes has sent `report`, and the profile
 /// `theirs`, which has the summary of its log. If this node is to join that cluster, records a departure, which ends the node's role.
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, report: &Report) -> Verdict {
-    // A client only relays its server's log summary, which may be outdated. So a client's message counts only if the client's cluster
-    // replaces this node's cluster, that is, has it in its family.
+    // A client only relays its server's log summary, which may be outdated. So a client's message counts only if its cluster is a successor
+    // of this node's cluster.
     let own = node.profile();
     let is_successor = theirs.log_summary.iter().flat_map(LogSummary::family).any(|id| id == own.cluster_id);
     if report.member == 0 && !is_successor {
@@ -36,7 +36,7 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     }
 
     // A cluster that has restored itself from a copy of the other's backups, such as a staging cluster, only looks like a successor. The
-    // two are unrelated if `are_listed_together` is false, and the original's backup store has no backup of the restored cluster.
+    // two are unrelated if they do not list each other, and the original's backup store has no backup of the restored cluster.
     let are_listed = are_listed_together(&node.report(), report);
     if !are_listed && node.recovery.rebuilder.sources.is_foreign_self_restore(&own, theirs).await {
         return Verdict::Apart;
@@ -47,8 +47,8 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
         Some(arbiter) => {
             let verdict = arbiter.meet(theirs, are_listed).await;
             // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. The server then leaves, as
-            // for `Join`. `must_leave` makes one exception: a server that was restored by hand, and whose restore is already recorded as
-            // abandoned.
+            // for `Join`, unless it was restored by hand and that restore is already recorded as abandoned. `must_leave` is false in that
+            // case.
             (verdict, matches!(verdict, Verdict::Join(_) | Verdict::Abandon) && arbiter.must_leave())
         }
         None => {
@@ -94,15 +94,14 @@ pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
         && let Some(arbiter) = node.recovery.arbiter()
         && let Some(profile) = &report.profile
     {
-        // This flag matters only between two clusters.
+        // The flag is irrelevant here, because both servers belong to one cluster.
         let are_listed_together = false;
         arbiter.meet(profile, are_listed_together).await;
     }
 }
 
-/// Handles a node of another cluster. If the two clusters are of one family, the rule decides. Otherwise, this node's cluster becomes
-/// read-only if it has started empty, and the other is an older cluster with the same JOIN list. That lasts until an operator resumes the
-/// writes if the older cluster has a quorum, and otherwise while its servers are heard from.
+/// Handles a node of another cluster. Applies the rule first. If the verdict is `Apart`, this node's cluster may still become read-only, as
+/// the module docs describe.
 pub(super) async fn meet_foreign(
     node: &NodeContext,
     ours: &ClusterView,
@@ -121,8 +120,8 @@ pub(super) async fn meet_foreign(
         return;
     }
 
-    // The rule does not apply. But if this cluster started empty, and the other is older, this cluster may have been created by mistake. An
-    // `origin` says when a cluster was created, and whether by a restore.
+    // The rule leaves the clusters apart. But if this cluster started empty, and the other is older, this cluster may have been created by
+    // mistake. An `origin` says when a cluster was created, and whether by a restore.
     let own = node.report();
     let Some(origin) = &theirs.origin else { return };
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);

@@ -4,9 +4,10 @@
 //! that, and the leader may then hand over.
 //!
 //! But the fault may lie with the member itself, or with all members alike, and the leadership must not go back and forth in that case. So
-//! the member remembers the leaders under which its requests have failed ([`Suspects`]), and its requests are assumed to fail under those
-//! leaders again. If a handover does not help, the leadership can thus return only once the former leader is forgotten: after 10 s, at the
-//! default election timeout. That time doubles with each further term in which the leader fails the member, up to 11 minutes.
+//! the member remembers and reports the leaders under which its requests have failed ([`Suspects`]). The choice of a new leader assumes
+//! that the requests would fail under those leaders again. If a handover does not help, the leadership can thus return only once the former
+//! leader is forgotten: after 10 s, at the default election timeout. That time doubles with each further term in which the leader fails the
+//! member, up to 11 minutes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::super::leader_client::CallActivity;
 /// requests which all fail still add up to a failure.
 const DECAY: u32 = 4;
 
-/// The number of election timeouts for which a failed leader is remembered. The period doubles with each further term in which it fails.
+/// The number of election timeouts for which a failed leader is remembered. That number doubles with each further term in which it fails.
 const SUSPECT_TIMEOUTS: u32 = 10;
 const SUSPECT_DOUBLINGS_MAX: u32 = 6;
 
@@ -39,8 +40,8 @@ pub(super) struct FailureDetector {
     stalled: Duration,
     /// The time spent waiting since the last answer, even during a large transfer.
     total: Duration,
-    /// How much longer the requests count as failing. A wait that reaches its limit sets this to twice the lower limit, so that a few
-    /// answers between two stalls do not end the failure.
+    /// How much longer the requests count as failing. A wait that reaches its limit sets this to twice the lower of the two `WaitLimits`,
+    /// so that a few answers between two stalls do not end the failure.
     failing_for: Duration,
 }
 
@@ -84,7 +85,7 @@ struct Suspect {
 impl Suspects {
     /// Records a poll. `failing` is the leader that currently fails this member, and its term.
     pub fn poll(&mut self, failing: Option<(u64, u64)>, period: Duration, election_timeout: Duration) {
-        // Keep an entry beyond its period, so that a leader which fails again soon continues with its doubled period.
+        // Keep an entry even after `ids` has stopped listing it, so that a leader which fails again soon keeps its `doublings`.
         self.0.retain(|_, suspect| {
             suspect.since_failure += period;
             suspect.since_failure < 2 * remembered(SUSPECT_DOUBLINGS_MAX, election_timeout)

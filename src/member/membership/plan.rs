@@ -1,7 +1,7 @@
 //! Validates membership changes on the leader, with etcd's checks in etcd's order, and computes the resulting membership.
 //!
-//! Clients and Raft may disagree on who votes. A member that is added as a voter, but would raise the quorum, starts as a Raft learner with
-//! `voter_to_be` set, and is promoted automatically. Clients see it as a voter from the start.
+//! Clients and Raft may disagree on who votes. A member that is added as a voter gets `voter_to_be` set. If it would raise the quorum, it
+//! starts as a Raft learner, and is promoted automatically. Clients see it as a voter from the start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -203,7 +203,8 @@ impl MembershipView {
         self.membership.get_node(&id).ok_or(ApplyError::MemberNotFound)
     }
 
-    /// Checks that the cluster keeps its quorum if the new member is down.
+    /// Checks that the existing voters alone make up the quorum of a cluster with one more voter, in case the new member is down. That many
+    /// must be active, even for adding a learner. For adding a voter, that many must also have started.
     fn check_add(&self, learner: bool) -> Result<(), ApplyError> {
         let voters = self.count_voters(|_| true);
         let started = self.count_voters(|member| member.started);
@@ -222,8 +223,8 @@ impl MembershipView {
         Ok(())
     }
 
-    /// Checks that the current voters keep a quorum without `id`. Unlike in [`check_remove`](Self::check_remove), a member that was added
-    /// as a voter but is not promoted yet does not count.
+    /// Checks that the members that vote in Raft keep a quorum without `id`. Unlike in [`check_remove`](Self::check_remove), a member that
+    /// was added as a voter but is not promoted yet does not count.
     fn check_quorum_without(&self, id: u64) -> Result<(), ApplyError> {
         let mut voters = self.voters();
         if voters.remove(&id) && voters.iter().filter(|voter| self.is_active(**voter)).count() < quorum(voters.len()) {

@@ -51,14 +51,14 @@
 //! set: added servers can be removed again only before the joint entry.
 //!
 //! # Invariants
-//! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
-//!   members; a server that is replaced as dead has been silent for three election timeouts.
+//! - A change of the servers is validated before anything is modified. The leader first waits for an election timeout, so that it has heard
+//!   from all live members. A server that is replaced as dead must have been silent for three election timeouts.
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
 //! - Adding servers leaves one, three or five voters. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed together with the rest of its group, which cannot be promoted
 //!   without it. A learner makes progress while its log grows, or while it receives or installs a snapshot. After three failed transfers,
-//!   snapshots no longer count, because each transfer starts again from the first chunk. A learner that is up and has the whole log never
-//!   times out.
+//!   snapshots no longer count, because each transfer starts again from the first chunk. A learner that is up and has the log never times
+//!   out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -283,13 +283,12 @@ impl MembershipView {
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
         let (up, down): (Vec<u64>, Vec<u64>) = learners.map(|(&id, _)| id).partition(|id| self.is_active(*id));
 
-        // If one more voter does not raise the quorum, the learner need not even be up.
+        // Case 1.
         if self.has_room_for_voter() {
             return up.first().or(down.first()).copied();
         }
 
-        // Prefer a running learner that has the log. Otherwise promote the second running learner, if there are two; the first follows in
-        // the next step. That needs all voters to be up, or every commit would wait for the promoted learner to catch up.
+        // Case 2, or else case 3. Case 3 needs all voters to be up, or every commit would wait for the promoted learner to catch up.
         let second = if self.count_active(&voters) == voters.len() { up.get(1) } else { None };
         up.iter().find(|id| self.is_in_sync(**id)).or(second).copied()
     }
@@ -307,8 +306,9 @@ pub(super) struct StallTimers {
 impl StallTimers {
     /// Updates the timers, and returns the servers whose timer has reached `limit`.
     ///
-    /// Each item of `all` is `(id, progress, is_in_sync)`. A server's timer restarts if `progress` has grown since the last call, or if
-    /// `is_in_sync` is set. Otherwise the timer keeps running. A server that is missing from `all` loses its timer.
+    /// Each item of `all` is `(id, progress, is_in_sync)`. `is_in_sync` marks a server that has nothing left to do. A server's timer
+    /// restarts if that flag is set, or if `progress` has grown since the last call. Otherwise the timer keeps running. A server that is
+    /// missing from `all` loses its timer.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
         let gap = self.stopwatch.lap(now);
         let timers = all.into_iter().map(|(id, progress, is_in_sync)| match self.servers.get(&id) {
@@ -323,8 +323,8 @@ impl StallTimers {
 
 impl ClusterMembership {
     /// As the leader, waits long enough to hear from all live members. A new leader has not heard from any member yet, and would otherwise
-    /// consider them dead. The wait is one election timeout, or [`DEAD_TIMEOUTS`] of them if `servers` replaces a server as dead. `leads`
-    /// tells whether this member still leads, and its last result is returned.
+    /// consider them dead. The wait is one election timeout, or [`DEAD_TIMEOUTS`] of them if `servers` replaces a server as dead. Returns
+    /// whether this member still leads afterwards, according to `leads`.
     pub(super) async fn wait_for_contact(&self, servers: &Enlist, leads: impl Fn() -> bool) -> Result<bool> {
         let timeouts = if servers.replaces.is_empty() || servers.even_alive { 1 } else { DEAD_TIMEOUTS };
         for _ in 0..timeouts {

@@ -62,7 +62,7 @@ impl ClusterAdmin {
 
         // The id of the chosen side's cluster. If the operator has yet to choose, it is 0, which matches no member.
         let kept = plan.choice.as_ref().map_or(0, |choice| choice.side.head.log_summary.cluster_id);
-        // The chosen side already serves, and needs no order. Refuse, with the evidence that it has a quorum.
+        // If the chosen side already serves and needs no order, refuse, with the evidence that it has a quorum.
         if plan.is_settled() {
             return Err(refuse(evidence_of_quorum(kept, &answers).unwrap_or_default()));
         }
@@ -80,8 +80,8 @@ impl ClusterAdmin {
 
     /// Asks all processes for their sources.
     async fn survey_sources(&self, without_backups: bool) -> Result<Vec<Answer>, String> {
-        // Find the processes that answer with a plain survey first, which has the normal timeout, so that a hung member does not delay the
-        // command by the longer `ORDER_TIMEOUT`.
+        // First find out which processes answer. This plain survey has the normal timeout, so a hung member does not delay the command by
+        // the longer `ORDER_TIMEOUT`.
         let present = self.survey(None).await;
         let mut request = SurveyRequest { with_sources: true, knows_timelines: true, without_backups, damaged: Vec::new() };
         let mut answers = self.ask_for_sources(&present, &request).await?;
@@ -126,7 +126,7 @@ impl ClusterAdmin {
         }
     }
 
-    /// Carries out a plan, and waits for the members that are up to join. Returns a line for the operator.
+    /// Carries out a plan, and waits until the reachable members have joined. Returns a line for the operator.
     ///
     /// # Errors
     /// A message if the plan no longer holds, or if the chosen member fails or stops answering. The recovery can then be repeated.
@@ -235,8 +235,8 @@ impl Transport for Members<'_> {
         // could hold a write.
         let needs_no_wait = |answer: &Answer| match answer.running() {
             Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
-            // Without a running member, only a process that is silent now and was silent before the order needs no wait. One that answered
-            // then may only have closed its port to switch clusters.
+            // A process that runs no member is awaited too, unless it is silent both now and before the order. If it answered before, it
+            // may only have closed its port to switch clusters.
             None => answer.state.is_err() && !answer.peer.is_among(present),
         };
         let awaited: Vec<Peer> = answers.iter().filter(|answer| !needs_no_wait(answer)).map(|answer| answer.peer.clone()).collect();

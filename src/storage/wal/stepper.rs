@@ -81,8 +81,8 @@ impl Stepper {
     /// The log's fatal error.
     pub fn drain(&self) -> Result<()> {
         let mut writer = lock(&self.writer);
-        // On a full disk, a step may complete no request, but move a purge to the front for the next step to write. So give up only after
-        // two steps in a row have completed nothing.
+        // On a full disk, a step may complete no request, and only move a queued purge to the front, because that may free space. The next
+        // step then writes the purge. So give up only after two steps in a row have completed nothing.
         let mut idle_steps = 0;
         while idle_steps < 2
             && let Some(WriterTask::Flush) = writer.take_task(false)?

@@ -84,7 +84,8 @@ impl PaxosNode {
     }
 
     /// Whether this node can propose a cluster with itself as the only server. It must have found its own entry, and be eligible. It also
-    /// must not be listed twice (`is_twice`), unless the list is *open*: its entries are DNS records, and change over time.
+    /// must not be listed twice. `is_twice` checks that only for a fixed list, and is false for an *open* list, whose entries are changing
+    /// DNS records.
     pub(crate) fn may_be_sole_founder(&self) -> bool {
         self.own.is_some_and(|own| self.is_eligible(own)) && !self.is_twice()
     }

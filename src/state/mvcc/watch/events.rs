@@ -6,6 +6,9 @@
 //! second needs reads from the store. If those reads are slow, the batch is *long*, and another thread encodes it. If that encoding, or the
 //! events themselves, cannot be held in memory, the batch is *large*: each stream then reads the events from the history while it sends
 //! them.
+//!
+//! An `Allowance` limits the work of one call. Once it is used up, the call fails, and is repeated in a *turn*: with one of the few permits
+//! for long reads. A `Charge`, in contrast, accounts for memory in a pool.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -23,7 +26,7 @@ use crate::state::mvcc::range::InlineBudget;
 use crate::state::mvcc::{Event, KeyRange, Store};
 use crate::util::sync::lock;
 
-/// Bytes charged for each queued batch, in addition to its events.
+/// The bytes that a batch counts towards a queue's limit, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
 
 /// Maximum number of events in a batch that the sending thread encodes with their previous pairs. A batch with more events is long. A batch
@@ -37,7 +40,7 @@ const UNSHARED_EVENTS_MAX: usize = 4;
 /// The maximum size of an encoding with previous pairs. A batch that exceeds it is sent as a [`LargeRevision`](super::LargeRevision).
 pub(super) const ENCODED_BYTES_MAX: usize = LIMITS.queue_bytes;
 
-/// The memory of a batch, and of each of its events, besides their pairs.
+/// The memory that a batch, and each of its events, takes in addition to `Batch::cost`.
 const BATCH_BYTES: usize = 320;
 pub(super) const EVENT_BYTES: usize = size_of::<Event>() + 48;
 
@@ -56,7 +59,7 @@ const EVENT_DELETE: u64 = 1;
 pub(crate) struct Batch {
     pub revision: i64,
     pub events: Vec<Event>,
-    /// The bytes that the batch counts in a queue.
+    /// The bytes that the batch counts towards a queue's limit: its encoded pairs, and `BATCH_OVERHEAD`.
     pub(super) cost: usize,
     /// The cached encodings, without and with previous pairs.
     plain: OnceLock<EncodedEvents>,
@@ -158,14 +161,13 @@ impl Batch {
     /// short, the batch becomes [large](Self::is_large) instead.
     ///
     /// # Errors
-    /// A record cannot be read; or `allowance` is used up, which means that the call has to give way to other reads and be repeated. The
-    /// next call starts over.
+    /// A record cannot be read, or `allowance` is used up. In the second case, repeat the call in a turn; it starts over.
     pub fn prepare(&self, store: &Store, allowance: &Allowance) -> Result<()> {
         let _only_one = match self.preparing.try_lock() {
             Ok(guard) => Some(guard),
             Err(_) if self.events.len() <= UNSHARED_EVENTS_MAX => None,
-            // Another stream is preparing the batch. Waiting for it may take long, so first require a turn: one of the few permits for long
-            // reads.
+            // Another stream is preparing the batch. Waiting for it may take long, so wait only in a turn. Outside one, `require_turn`
+            // fails.
             Err(_) => Some(allowance.require_turn().map(|()| lock(&self.preparing))?),
         };
         if self.with_prev.get().is_some() || self.is_large(true) {
