@@ -41,7 +41,8 @@ fn check_cluster(ours: u64, headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
-/// Decodes a Txn, but refuses a large one with more than `max_ops` operations without holding them all in memory.
+/// Decodes a Txn. A large Txn with more than `max_ops` operations is refused here, without holding them all in memory. A small one is
+/// decoded, and left for the member to refuse.
 fn decode_txn(message: Bytes, max_ops: usize) -> Result<TxnRequest, Status> {
     fields::decode_txn(message, max_ops).map_err(undecodable)?.ok_or_else(|| status(ApplyError::TooManyOps.into()))
 }

@@ -17,12 +17,12 @@
 //! # Invariants
 //! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.
 //! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary by
-//!   store, are sometimes absent, and do not cover the bytes that were sent.
+//!   store, are sometimes absent, and do not show that the bytes sent were a valid backup.
 //! - An upload buffers at most one part, plus the bytes of one `write` call.
 //! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries, plus the time for its bytes at
 //!   [`BYTES_PER_SECOND_MIN`]. The calling thread blocks until the request completes or shutdown begins.
-//! - Only the code and message of an error response are logged, because the rest of the response may echo the request and its tokens. A
-//!   response with neither code nor message is logged as one short line, or not at all if it contains a word such as "token".
+//! - Only the code and message of an XML error response are logged, because the rest of the response may echo the request and its tokens.
+//!   Any other response is logged as one short line, or not at all if it contains a word such as "token".
 //! - Pending uploads are aborted before shutdown completes, if the store responds within [`ABORT_TIMEOUT_STOPPING`].
 //!
 //! # Caveats
@@ -200,8 +200,8 @@ impl BucketClient {
         }
     }
 
-    /// Switches to uploads with checksums, if `error` asks for them by naming the header `Content-MD5`. Returns whether the upload is worth
-    /// repeating once, regardless of whether a concurrent upload has already made the switch.
+    /// Switches to uploads with checksums, if `error` asks for them by naming the header `Content-MD5`. Returns true if checksums were
+    /// asked for and can be sent, even if another upload has already made the switch. The caller then repeats its upload once.
     fn enable_checksums(&self, error: &Error) -> bool {
         let is_demanded = self.stores.with_checksums.is_some() && error.to_string().to_ascii_lowercase().contains("content-md5");
         self.needs_checksums.fetch_or(is_demanded, Ordering::Relaxed);
@@ -241,7 +241,7 @@ impl BucketClient {
             Ok(Some(outcome)) => outcome.map_err(|_| timeout()).and_then(|outcome| outcome.map_err(io_error)),
             Err(RecvTimeoutError::Timeout) => Err(timeout()),
             Ok(None) => return Err(Error::Stopped),
-            // The runtime lives as long as this client, so the task can only have panicked.
+            // The runtime lives as long as this client, so the task has panicked, as `object_store` does for an invalid URL or header.
             Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the request is invalid; check the store's URL and settings")),
         };
         self.progress.add_response();

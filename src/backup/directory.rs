@@ -59,8 +59,8 @@ const LOCK_RETRY: Duration = Duration::from_millis(50);
 
 pub(super) struct BackupDirectory {
     path: PathBuf,
-    /// The directory lock. It is `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is
-    /// finished or removed.
+    /// The lock of an exclusive directory; `None` if the directory is shared or only read. A `FileWriter` also holds the lock, in either
+    /// kind of directory, until its file is finished or removed.
     lock: Option<Arc<files::DirLock>>,
     /// Whether a listing of the backups fails if the directory is missing. If neither this nor `has_existed` is set, the listing is empty.
     must_exist: bool,
@@ -168,7 +168,7 @@ fn reach(path: &Path) -> Result<()> {
     environment::reach_store().map_err(|err| Error::io("reach", path, err))
 }
 
-/// Locks a directory and removes unfinished backups.
+/// Creates a directory if it is missing, locks it, and removes unfinished backups.
 fn prepare(path: &Path) -> Result<files::DirLock> {
     let owner = Owner::of(path);
     let lock = files::lock_dir(path)?;

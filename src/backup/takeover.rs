@@ -88,8 +88,8 @@ enum Directory {
 #[derive(Clone)]
 pub(crate) struct Takeover {
     kind: Kind,
-    /// The clusters whose writes the operator gives up by restoring over their directories, for example after an empty start. A standalone
-    /// cluster that started empty may have the same id as the backup's cluster.
+    /// The clusters whose writes the operator gives up by restoring over their directories, for example after an empty start. The id of the
+    /// backup's cluster may be among them: a standalone cluster that starts empty with the same flags gets the same id.
     pub(super) given_up: Vec<u64>,
     /// The operator's decision: the forks from the timelines to replace and, in a recovery, the [watermarks](super::watch) that must not
     /// advance.
@@ -172,8 +172,8 @@ impl Takeover {
     /// Adjusts this takeover for a restore of the latest state of the cluster `source`. `has_log` says whether that cluster shipped its
     /// log.
     ///
-    /// A [`Kind::Rollback`] stays a rollback only if `source` has no shipped log and the directory is not a client's. Otherwise it becomes
-    /// [`Kind::Latest`], which does not give up the writes of `source`.
+    /// A [`Kind::Rollback`] becomes [`Kind::Latest`], which does not give up the writes of `source`, if there is a shipped log or the
+    /// directory is a client's. It stays a rollback if it replaces a server's data with a backup that no log continues.
     pub(super) fn of_latest(&self, source: u64, has_log: bool) -> Takeover {
         let mut adjusted = self.clone();
         if let Kind::Rollback(directory) = self.kind

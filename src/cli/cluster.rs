@@ -4,8 +4,8 @@
 //! 2. The nodes of the embedded mode, if `--data-dir` or one of [`NODE_VARIABLES`] is set.
 //! 3. The member at `localhost:2379`.
 //!
-//! Sources 1 and 2 are combined if both are set, and verifying an `https` endpoint needs a CA file that is not given. The command then
-//! connects to the endpoints, but with the nodes' credentials.
+//! There is one exception. If an endpoint is `https` and must be verified, but no CA file is given, sources 1 and 2 are combined: the
+//! command connects to the endpoints with the nodes' credentials. Without source 2, the missing CA file is an error.
 //!
 //! Each flag takes precedence over etcdctl's variable of the same name.
 

@@ -26,7 +26,8 @@ impl Config {
         let peers = &self.peer_transport_security;
         for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {
             let has_filter = !files.allowed_cn.is_empty() || !files.allowed_hostname.is_empty() || files.crl_file.is_some();
-            // The first branch is for peers, the second for clients, and the others for both. The predicates mean:
+            // The first branch is for peers, and also covers the second branch's case, which is thus left to clients. The other branches
+            // are for both. The predicates mean:
             // - `is_generated`: auto-tls supplies the certificate.
             // - `asks_for_certificates`: client-cert-auth or trusted-ca-file is set.
             // - `logs_in_by_certificate`: client-cert-auth is set, and the certificate is not generated or trusted-ca-file is set.

@@ -174,7 +174,7 @@ impl EtcdDirectory {
     /// `configured` has the ids in Raft's configuration according to the database, which etcd stores apart from its member list.
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
-        // etcd uses the v2 store's member list up to 3.5. `OLDEST` stands for 3.5 here, and not for the oldest supported version.
+        // Load the v2 store if the version is unknown or at most 3.5, the last that uses its member list. `OLDEST` merely stands for 3.5.
         let mut store = None;
         if self.version.is_none_or(|version| version <= OLDEST) {
             match V2Store::load(&snap_dir, &self.log, self.max_learners) {
@@ -185,9 +185,9 @@ impl EtcdDirectory {
             }
         }
 
-        // The v2 store's member list (`listed`) takes precedence over the database's, which `applied_members` still holds. But the store is
-        // rebuilt from the WAL. If the WAL lacks entries of the database and the two lists differ, still take the store's list, but record
-        // a dispute, which keeps the member from staying in its cluster.
+        // The v2 store's member list (`listed`) replaces the database's, which `applied_members` still holds. The store is rebuilt from the
+        // WAL, so its list may be outdated if the WAL lacks entries of the database. If the two lists differ in that case, record a
+        // dispute, which keeps the member from staying in its cluster.
         if let Some(listed) = store.as_ref().map(|store| &store.members).filter(|listed| !listed.members.is_empty()) {
             let stale: Vec<u64> = self.applied_members.members.keys().filter(|id| !listed.members.contains_key(id)).copied().collect();
             if self.log.is_behind()
@@ -305,7 +305,7 @@ impl EtcdDirectory {
         }
     }
 
-    /// Checks that the member list is reliable, and has the member that owns this directory.
+    /// Checks that the member list is reliable, and that it includes the member that owns this directory.
     ///
     /// # Errors
     /// `Removed` if the member was removed from the cluster, otherwise `Format`.

@@ -144,8 +144,8 @@ impl MemberClient {
         REPLY_TIMEOUTS * self.network.election_timeout
     }
 
-    /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. The reply is not recorded as contact with the
-    /// member, because a member replies even while its Raft task is blocked.
+    /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. Unlike the reply to a regular heartbeat, this
+    /// reply is not recorded as contact with the member: the member answers this check even while its Raft task is blocked.
     pub async fn accepts(&self, vote: Vote) -> Option<bool> {
         let request = AppendRequest { vote: Some(vote_to_proto(&vote)), ..AppendRequest::default() };
         let response = self.link.call(Method::Heartbeat, request, self.reply_limit()).await.ok()?;
@@ -194,7 +194,7 @@ impl MemberClient {
 
             // An error here is a conflict: the member lacks the entry `previous`, which is then `Some`. If the member has acknowledged that
             // entry or a later one (`acked`), it has lost entries, for example because its disk was rolled back. It must learn of the loss,
-            // so that it votes as if it still had them.
+            // so that it does not vote for a candidate that lacks those entries.
             //
             // The member learns of it only from a heartbeat whose `previous` is `acked`. So the loss is still unreported unless this
             // request was such a heartbeat.

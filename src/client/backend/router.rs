@@ -45,8 +45,8 @@ pub(in crate::client) struct Route {
     /// The other servers.
     pub remote: RemoteBackend,
     /// A client of all servers, which tries this node's own server first, over a socket. The node's local endpoint forwards some calls
-    /// without decoding them. Those calls use this client, because an in-process call needs a decoded request. `None` until the first
-    /// `set_remote`, and afterwards only if the store is an external etcd.
+    /// without decoding them. Those calls use this client, because an in-process call needs a decoded request. `None` if the store is an
+    /// external etcd, and before the first `set_remote`.
     own_first: Option<RemoteBackend>,
     /// Cancelled when the router switches to another route.
     pub replaced: CancellationToken,
@@ -63,7 +63,7 @@ impl Route {
     }
 
     /// Waits until another server is known. Returns `None` if the route is replaced first, as when the only server has restarted. The call
-    /// has not been sent then, so even a write can take the next route.
+    /// has not been sent then, so even a write can take the next route. The call's first wait sets `deadline`, and later waits share it.
     pub fn wait_for_endpoints<'a>(&'a self, deadline: &'a mut Option<Instant>) -> BoxFuture<'a, Option<Result<()>>> {
         Box::pin(self.replaced.run_until_cancelled(self.remote.wait_for_endpoints(deadline)))
     }
@@ -76,7 +76,7 @@ impl Route {
         }
     }
 
-    /// Whether the store consists of embedded nodes, and so has no users.
+    /// Whether the store consists of embedded nodes, and so has no users. Only such a store has `own_first`.
     pub fn is_embedded(&self) -> bool {
         self.own_first.is_some()
     }

@@ -1,6 +1,7 @@
 //! The file that holds a mirror: a *listing* of all its key-value pairs at one revision, followed by the changes since.
 //!
-//! The *origin* identifies the store and the mirrored prefixes. A *stamp* records the mirror's revision and freshness after a frame.
+//! The *origin* identifies the store and the mirrored prefixes. A *stamp* records the mirror's revision and freshness after a frame. The
+//! listing may span several frames: its first frame also holds the origin, and its last frame holds the stamp.
 //!
 //! ```text
 //! "quorate mirror 1\n"

@@ -21,11 +21,12 @@ const PROPOSERS: usize = 2;
 /// The number of further entries that a node greets before it joins a cluster, to notice a second cluster.
 const WITNESSES: usize = 4;
 
-/// The first pause between two greetings. It doubles while their outcome stays the same.
+/// The first pause between two greetings. It doubles while their outcome stays the same. No pause exceeds the longest pause (see below).
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// The longest pause is `PAUSE_PER_STEP * (stretch - 1)`. The *stretch*, at least 1, is the factor by which timeouts grow with the list's
-/// length. Paxos trusts an answer for more than twice the longest pause, so answers do not expire between greetings.
+/// The *stretch* is the factor by which timeouts grow with the list's length. The longest pause is `PAUSE_PER_STEP * (stretch - 1)`, so a
+/// short list, with a stretch of 1, has no pause. Paxos trusts an answer for more than twice the longest pause, so answers do not expire
+/// between greetings.
 const PAUSE_PER_STEP: Duration = Duration::from_millis(600);
 
 /// The outcome of the last request to an entry.
@@ -65,8 +66,8 @@ impl Greeting {
     }
 }
 
-/// For each entry of a large pool, whether this node greets it. A proposer greets all entries. Any other node greets the leading entries,
-/// its witnesses, and the entries at which a cluster has answered. `seed` differs between nodes.
+/// For each entry of a large pool, whether this node greets it. A proposer greets all entries. Any other node greets the entries up to the
+/// last proposer. Once a cluster has answered, it also greets that cluster's entries and a few others. `seed` differs between nodes.
 pub(super) fn select(outcomes: &[Outcome], seed: u64) -> Vec<bool> {
     // The proposers are the nodes at the first entries that have not failed. All nodes greet the `leading` entries, which end with the last
     // proposer, and include the failed entries before it.

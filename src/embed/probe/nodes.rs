@@ -15,8 +15,8 @@
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
-//! A cluster is *large* if it has more than 32 nodes; `Slowdown::is_sparse` tests for that. Its clients multiply these intervals by a
-//! factor, the [*slowdown*](crate::embed::cluster::pace), which they derive from the number of nodes that the servers report.
+//! A cluster is *large* if it has more than 32 nodes; `Slowdown::is_sparse` tests for that. Its clients stretch the 2 s and 10 s intervals
+//! by the [*slowdown*](crate::embed::cluster::pace), a factor that they derive from the number of nodes that the servers report.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
@@ -53,8 +53,8 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// in `ProbeSchedule::frequent` are polled at this interval at other times too.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lower bound on `ProbeSchedule::interval_max`, which is otherwise a third of [`EmbedConfig::replace_after`]. A restarted leader knows
-/// no clients. It must hear of a client that may replace a server before it has to choose a replacement, even if a message is lost.
+/// A client that may replace a server polls at least three times per [`EmbedConfig::replace_after`], so that a restarted leader, which
+/// knows no clients, hears of it in time even if a message is lost. The resulting `ProbeSchedule::interval_max` is never shorter than this.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and
@@ -223,7 +223,7 @@ impl PeerTable {
             let is_due =
                 !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
             if is_due {
-                // A server of an earlier release reports no node count, and expects polls at the full rate.
+                // A server that reports no node count may be of an earlier release, which expects polls at the full rate.
                 let is_server = matches!(entry.answer, Some(Ok(NodeResponse::Present { standing: NodeStanding::Server, .. })));
                 let announced = if is_server && entry.nodes == 0 { Slowdown::default() } else { schedule.slowdown };
                 entry.asked = Some(now);

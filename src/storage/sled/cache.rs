@@ -14,8 +14,8 @@ use crate::util::checksum::crc32c;
 /// memory use. The calls that touch pages also do the trimming, which costs about 30 us per 55 KB.
 const CACHE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The number of keys in the tree of tiny pages. sled splits a page in half when it reaches 17 keys, and numbers pages in creation order.
-/// Every eighth key is therefore on a different page, and 256 or more consecutive pages cover every cache shard.
+/// The number of keys in the tree of tiny pages. sled splits a page in half when it reaches 17 keys, so every eighth key is on a new page,
+/// and the tree has about 300 pages. sled numbers pages in creation order, and 256 consecutive pages cover every cache shard.
 const KEYS: usize = 2400;
 
 /// The trimmer reads every `STRIDE`th key of its tree, `TOUCHES` times each. A cache shard evicts pages after 64 accesses, and `TOUCHES` is
