@@ -52,14 +52,15 @@
 //! - *No bystander effect:* another deployment's cluster or a restored copy of this one causes at most a warning, whether it is running or
 //!   only has backups in the store.
 //! - *No needless stop:* a cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor
-//!   that has writes. The exception is a cluster that has started empty: see [`rule`], and the embedded state `older-cluster`.
+//!   that has writes. Only a cluster that has started empty may stop sooner, so that it does not serve in place of the real data: see
+//!   [`rule`], and the embedded state `older-cluster`.
 //! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.
 //! - The *lost suffix* is the last writes before a disaster, whose loss an operator has accepted. Suppose that old servers take further
-//!   writes after a recovery, and then restart. Writes carry no timestamps, so after the restart those further writes may be mistaken for
-//!   the lost suffix. They are then set aside and reported.
+//!   writes after a recovery, and then restart. Writes carry no timestamps, and a server knows only whether it has received one since its
+//!   process started. So after the restart, those further writes may be mistaken for the lost suffix. They are then set aside and reported.
 //! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;

@@ -101,7 +101,8 @@ struct State {
     /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
     /// until the shipper has [resumed](resume).
     is_resumed: bool,
-    /// Whether too many other servers could not restore the chain; see [`agreement`](super::agreement).
+    /// Whether at least half of the servers would be unable to restore the chain, because they lack its base or its key; see
+    /// [`agreement`](super::agreement).
     is_disputed: bool,
     /// The listing from which the shipper has resumed. The first round of maintenance reuses it.
     resumed_from: Option<(Cursor, resume::Stored)>,
@@ -232,6 +233,7 @@ impl Shipper {
                 if is_missing(&error) && self.cursor().is_none() {
                     self.member.counters().backups.set_problem(StoreProblem::ChainLost, Some(failure.clone()));
                 }
+                // Log only the first of a series of failures.
                 if self.report(|shipping| shipping.failure.replace(failure).is_none()) == Some(true) {
                     tracing::warn!(%error, "failed to ship the log to the backup store; retrying");
                 }
@@ -255,7 +257,7 @@ impl Shipper {
         let mut next_base = Instant::now();
         while self.is_resumed() && cursor.timeline == self.timeline() {
             let next_round = Instant::now() + self.interval;
-            // A deposed leader still ships the entries that it has committed: there may be no next leader.
+            // Upload before checking the duty, so that a deposed leader still ships its committed entries: there may be no next leader.
             let needs_base = !self.upload().await?;
             if !self.is_resumed() || !self.maker.is_on_duty() || self.member.leadership.term() != term {
                 break;
@@ -426,7 +428,7 @@ impl Shipper {
             let failure = written.err().map(|error| format!("{error}; without its heartbeat, the cluster looks lost to a self-restore"));
             let has_failed = failure.is_some();
             let had_failed = std::mem::replace(&mut self.state().heartbeat_failure, failure).is_some();
-            // At the first of a series of failures, have the store read again.
+            // After the first of a series of failures, make the shipper list the store again.
             if has_failed && !had_failed {
                 self.start_over();
                 self.maintenance_due.notify_one();
@@ -471,7 +473,8 @@ impl Shipper {
     /// The index of the last entry that is known to be committed, and a lower bound of the revision at that entry.
     fn committed(&self) -> (u64, i64) {
         // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. So no later entry has
-        // contributed to the member's revision. Read the revision first: it is then at most the revision at `exposed`.
+        // contributed to the member's revision. Read the revision of the member's own key-value store first: it is then at most the
+        // revision at `exposed`.
         let revision = self.member.store().revision();
         let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
         (exposed, revision)

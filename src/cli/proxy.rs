@@ -23,7 +23,7 @@ pub struct ProxyCommand {
     pub notes: Vec<Note>,
 }
 
-/// The parsed flags. Those whose meaning depends on other flags are kept outside `config` until all flags are parsed.
+/// The parsed flags. The addresses enter `config` only after all flags are parsed, because their scheme depends on the TLS flags.
 #[derive(Default)]
 struct ProxySettings {
     config: ProxyConfig,
@@ -53,7 +53,8 @@ fn metrics_urls(value: &str) -> Parsed<Vec<Url>> {
     Some(value).filter(|value| !value.is_empty()).map(|value| url(value, false)).into_iter().collect()
 }
 
-/// Parses an endpoint or an address to listen on. A missing host, as in `:2379`, means `0.0.0.0`.
+/// Parses an endpoint or an address to listen on. A missing host, as in `:2379`, means `0.0.0.0`. `is_tls` selects the scheme if `text` has
+/// none.
 fn url(text: &str, is_tls: bool) -> Parsed<Url> {
     let host = if text.starts_with(':') { "0.0.0.0" } else { "" };
     parse_endpoint(&format!("{host}{text}"), is_tls)

@@ -1,4 +1,4 @@
-//! The messages of a watch, and their conversion from a store's responses. All backends share them.
+//! The messages of a watch, and their conversion from the responses of an in-process store or a remote server.
 
 use std::task::{Context, Poll, Waker};
 
@@ -95,6 +95,7 @@ pub(super) fn message_of(answer: WatchAnswer, store: &Store) -> Result<WatchMess
     Ok(WatchMessage::Events(events))
 }
 
+/// Converts an event from a remote server.
 pub(super) fn decode_event(event: &Event) -> Result<WatchEvent> {
     let kv = decode(event.kv.as_ref().ok_or_else(|| Error::Failed("received an event without a key".into()))?)?;
     let kind = if event.r#type == EventType::Delete as i32 { EventKind::Delete } else { EventKind::Put };
@@ -105,8 +106,8 @@ pub(super) fn decode(kv: &EncodedKv) -> Result<KeyValue> {
     kv.decode().map_err(|err| Error::Failed(format!("failed to decode a key-value pair: {err}")))
 }
 
-/// The error for a watch that the server cancelled for a reason other than compaction. `immediately` means that the request itself was
-/// rejected.
+/// The error for a watch that the server cancelled for a reason other than compaction. A `reason` that is one of etcd's known messages
+/// becomes that error. Any other becomes `Config` if the request itself was rejected (`immediately`), and otherwise `Refused`.
 pub(super) fn cancelled(immediately: bool, reason: String) -> Error {
     // etcd's message may be wrapped in a gRPC error.
     match ApplyError::of_text(reason.rsplit_once(" desc = ").map_or(&*reason, |(_, text)| text)) {

@@ -44,8 +44,8 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// Opens all ports except the [peer port](Self::serve_peers). `notes` are further details for the status page, which selects its remedy
-    /// by them.
+    /// Opens all ports except the [peer port](Self::serve_peers). `notes` are further details for the status page, which uses them to
+    /// choose its advice to the operator.
     ///
     /// # Errors
     /// `Io` if a port cannot be opened.
@@ -57,11 +57,11 @@ impl Waiting {
         let current = reason.clone();
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
 
-        // The first argument of `Http::new` answers the health checks. Here that is the shared reason; see `impl Checks` below.
         let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), notes, since: environment::now() });
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
+            // The shared `reason` answers the health checks; see `impl Checks` below.
             Http::new(reason.clone(), metrics.clone(), versions).with_access(access).with_status(StatusPage::new(status.clone(), None))
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };

@@ -1,8 +1,8 @@
 //! Serves two kinds of streams. [`serve_responses`] answers one request with a stream of responses, as for a snapshot. [`serve_requests`]
 //! answers each request of a stream with one response, as for lease renewals.
 //!
-//! A client may renew a thousand leases per second on one stream, and a framework's overhead per message would cost more than the renewal
-//! itself. In this example, `DATA` is an HTTP/2 frame, and each `[..]` is a gRPC message with its five-byte prefix:
+//! Both use h2 directly: a client may renew a thousand leases per second on one stream, and a framework's overhead per message would cost
+//! more than the renewal itself. In this example, `DATA` is an HTTP/2 frame, and each `[..]` is a gRPC message with its five-byte prefix:
 //!
 //! ```text
 //! DATA [prefix id=7][prefix id=9]  -> handler(7) -> DATA [prefix 7, ttl]
@@ -39,7 +39,7 @@ use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
 use crate::telemetry::metrics::InFlight;
 
-/// The responses of a server stream. Each is produced once the peer has accepted the previous one.
+/// The responses of a server stream. Each is produced once the previous one has been handed to h2.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
 
 /// Serves one request with a stream of responses, until the last one is sent. If `end` resolves first, its error fails the call. `stall` is
@@ -101,8 +101,8 @@ async fn unless_ended<T>(future: impl Future<Output = Result<T, Failure>>, end: 
     }
 }
 
-/// Serves a stream of requests with one response each, in order, until the client ends the stream. The call fails if `handler` does, or if
-/// `end` resolves, with that error.
+/// Serves a stream of requests with one response each, in order, until the client ends the stream. If `handler` fails or `end` resolves,
+/// its error fails the call.
 pub(super) fn serve_requests<Req, Resp, Fut, E>(
     mut call: ServerCall,
     in_flight: InFlight,

@@ -5,8 +5,9 @@
 //! `quorate cluster` in `cluster.rs`, `quorate usage` and `top` in `diagnostics.rs`.
 //!
 //! Exit codes:
-//! - 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster.
-//! - 1 if the server failed to start or failed later.
+//! - 0 after a successful command, `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its
+//!   cluster.
+//! - 1 if a command failed, or if the server failed to start or failed later.
 //! - 2 if the configuration is invalid. Nothing was changed.
 //! - 128 plus the signal number on a second signal. The process exits immediately; all acknowledged writes are already on disk.
 #![forbid(unsafe_code)]
@@ -55,7 +56,8 @@ fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1).peekable();
     args.next_if(|first| first.to_str().is_some_and(|first| first == "etcd" || (first.starts_with('/') && first.ends_with("/etcd"))));
     let invocation = logging::while_parsing(|| cli::parse_invocation(args, std::env::vars_os(), cli::read_config_file));
-    // An invocation that runs a server installs its logger later, from its own settings. All others get the logger for commands here.
+    // An invocation that runs a server opens its socket to systemd here, and installs its logger later, from its own settings. All others
+    // get the logger for commands here.
     let is_server =
         matches!(invocation, Ok(Invocation::Action(Action::Run(_)) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
     if is_server {
@@ -214,7 +216,7 @@ async fn run_server(run: Run, shutdown_signal: oneshot::Receiver<&'static str>) 
     Ok(())
 }
 
-/// Reports the first SIGTERM or SIGINT through the returned channel. A second signal exits the process.
+/// Sends the name of the first SIGTERM or SIGINT through the returned channel, for the log. A second signal exits the process.
 ///
 /// The signal handler has its own thread and runtime, so that the second signal works even if the main thread hangs.
 fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {

@@ -80,8 +80,8 @@ impl Admin {
         Ok(summaries)
     }
 
-    /// Revokes all credentials whose name or id is `name`, and ends their connections. With `force`, the id need not be known, and may be a
-    /// client node's. Returns the revoked ids.
+    /// Revokes all credentials whose name or id is `name`, and ends their connections. With `force`, `name` may also be an id that the
+    /// cluster has not listed as credentials, such as the id of a client node. Returns the revoked ids.
     ///
     /// # Errors
     /// See [`Admin`].

@@ -294,7 +294,7 @@ impl Admin {
 struct Nodes<'a> {
     admin: &'a Admin,
     plan: &'a RecoveryPlan,
-    /// Updated with the nodes that answer, and with the work of another operator.
+    /// A copy of the plan's subject. It gains the nodes that answer, and the builder or the kept cluster once those are known.
     subject: Subject,
 }
 
@@ -408,7 +408,7 @@ impl Transport for Nodes<'_> {
         }
 
         let joined: Vec<&Answer> = joined.iter().map(|(_, answer)| answer).collect();
-        // A server reports a divergence if it knows of a rival: another cluster whose history has diverged from that of its own.
+        // A server reports a divergence if its cluster has diverged from another one, a *rival*.
         if let Some(divergence) = joined.iter().find_map(|node| node.report.profile.as_ref()?.divergence()) {
             return Ok(Observation::Diverged(divergence.reason));
         }

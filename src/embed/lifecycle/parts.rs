@@ -94,7 +94,7 @@ pub(super) struct NodeParts {
 
 impl NodeParts {
     /// Reads the state on disk, and starts searching for the other nodes. `late` is cancelled when the start times out or the node stops;
-    /// that ends the waits for the directory's lock and for DNS.
+    /// that ends the waits for the directory's lock and for DNS. `is_drained` is set on a node that must not be a server.
     pub async fn open(
         config: &mut EmbedConfig,
         security: &mut Security,
@@ -436,7 +436,8 @@ impl NodeParts {
         close_backups(self.backups.take(), backups::CANCEL_TIMEOUT).await;
 
         let server = self.server.as_ref();
-        // Only the leader makes scheduled backups, and not while it is fenced: its cluster has diverged, and has stopped its writes.
+        // Only the leader makes scheduled backups, and not while it is fenced: its cluster has diverged, and has stopped its writes. On a
+        // client node `leads` is `None`, which turns the schedule off.
         let leads = server.map(|server| {
             let member = server.member().clone();
             Arc::new(move || member.leadership.is_leader() && !member.controls().is_fenced()) as RunsSchedule
@@ -456,7 +457,7 @@ impl NodeParts {
 
     /// Runs the tasks of the server. If the server stops by itself, or has to stop, returns the reason.
     ///
-    /// `is_used` says whether the node's client uses the server.
+    /// `is_used` says whether the node's own requests go to this server, which they do once it has caught up.
     pub async fn run_tasks(
         &self,
         config: &EmbedConfig,
@@ -501,9 +502,9 @@ impl NodeParts {
 
     /// Closes everything in order, even if a step fails. The driver stops before the saver, through which it writes.
     pub async fn close(mut self, limit: &mut ShutdownLimit) -> Result<()> {
-        // `ships_last` is set if continuous backups are to upload the server's last writes, which they do unless the node has a departure.
-        // They are then closed after the server. Otherwise the backups close concurrently with the server. Either way, only one of the two
-        // calls of `close_backups` gets the backups.
+        // `ships_last` is set if continuous backups will upload the server's last writes: the node has no departure, its member ships the
+        // log, and the upload was prepared within half of the remaining time. The backups then close after the server, and otherwise
+        // concurrently with it. Either way, only one of the two calls of `close_backups` gets the backups.
         let has_departed = self.node.departure.borrow().is_some();
         let ships_last = match self.backups.as_ref().filter(|_| !has_departed) {
             Some(backups) => tokio::time::timeout(limit.remaining(Duration::MAX) / 2, backups.prepare_stop()).await == Ok(true),

@@ -7,11 +7,11 @@
 //! | kind | message | |
 //! |---|---|---|
 //! | 1 hello | `Hello` | the first frame in each direction |
-//! | 2 call | the method's request | the handler is dropped after the timeout |
+//! | 2 call | the method's request | the receiver drops the call's handler when the timeout expires |
 //! | 3 reply | the method's response | with the id of the call |
 //! | 4 failure | `Failure` | with the id of the call |
 //! | 5 ping | `Ping` | |
-//! | 6 goodbye | `Failure` | the sender makes no further calls; sent instead of a hello, a goodbye refuses the stream |
+//! | 6 goodbye | `Failure` | the sender makes no further calls. As the first frame, it refuses the stream |
 //!
 //! The kind numbers must never change. A receiver skips frames of unknown kinds, and fails calls to unknown methods.
 

@@ -28,7 +28,7 @@ pub struct Encoder {
     header: Header,
     /// Checks the order and the sizes of the items, and counts them for the end frame.
     checker: ItemChecker,
-    /// The payload of the current frame of items, which is closed once it reaches `frame_max` bytes.
+    /// The payload of the open frame of items. It exceeds `frame_max` bytes only for a single large item, which gets a frame of its own.
     frame: Vec<u8>,
     frame_max: usize,
     /// Complete frames that the caller has not taken yet. The buffer holds less than [`CHUNK`] bytes before each item is added, so it never
@@ -36,7 +36,7 @@ pub struct Encoder {
     out: BytesMut,
     /// The sequence number of the next frame.
     sequence: u64,
-    /// The length of the stream so far, without the open `frame` and the trailer.
+    /// The length of the stream so far, without the open `frame` and the *trailer*, the SHA-256 that ends the stream.
     size: u64,
     /// The hash of those bytes. `None` with `Trailer::Zeros`, which only transfers between members use.
     sha: Option<Sha256>,

@@ -241,7 +241,7 @@ impl Node {
 }
 
 impl Cursor {
-    /// Returns the next key with its value, or `None` after the last key.
+    /// Returns the next key with its value, or `None` after the last key. Skips nested buckets.
     ///
     /// # Errors
     /// `Corrupt` and `Io`.
@@ -254,8 +254,8 @@ impl Cursor {
         Ok(None)
     }
 
-    /// The last key in the bucket; `None` if the bucket is empty. Call it on a new cursor: it descends from the root, through the last
-    /// element of each node.
+    /// The last key in the bucket, even if it names a nested bucket; `None` if the bucket is empty. Call it on a new cursor: it descends
+    /// from the root, through the last element of each node.
     ///
     /// # Errors
     /// As [`next`](Self::next).

@@ -20,7 +20,7 @@
 //! ```
 //!
 //! # Invariants
-//! - At most one leaf and one branch per level are held in memory.
+//! - Memory holds at most one leaf, and one branch for each level above it.
 //! - Every branch has at least two children.
 //! - Pages are written in ascending order and never revisited, so the output can be sent while it is produced.
 
@@ -197,6 +197,7 @@ impl BoltWriter {
         let mut level = 0;
         let root = loop {
             match self.branches.get(level).map(|branch| &branch.elements[..]) {
+                // No leaf was written: the bucket is empty.
                 None => break INLINE_ROOT,
                 // A single page needs no branch above it.
                 Some([only]) if level + 1 == self.branches.len() => break only.tag,

@@ -1,4 +1,4 @@
-//! The rewrite: reclaims all space that deleted values still take. Such space is *waste*.
+//! The rewrite: reclaims *waste*, the space that deleted values still take in sled and in the value files.
 //!
 //! 1. The value files that hold too much waste are emptied.
 //! 2. sled's entries are copied to a new database, the *copy*. Large values that sled still holds move to the value files instead.
@@ -101,6 +101,7 @@ impl Sled {
         let reclaimed = if empties_files { self.reclaim_step(max_bytes) } else { Ok(false) };
         let result = reclaimed.and_then(|is_reclaimed| Ok(is_reclaimed || self.copy_chunks(max_bytes)?));
         if result.is_err() {
+            // This step returns the error itself, so none is kept for the next step.
             self.abort_rewrite(None);
         }
         result
@@ -153,6 +154,7 @@ impl Sled {
             // in the live generation.
             state.live()?.chunk(&rewrite.cursor, &[], CHUNK_ENTRIES, max_bytes.min(CHUNK_BYTES))?
         };
+        // A chunk may have an end but no entries, if its range holds only empty values, which are not copied. The cursor still advances.
         let Some(cursor) = chunk.end() else { return Ok(None) };
 
         // Large values that sled still holds move to the value files, and the copy gets pointers to them.

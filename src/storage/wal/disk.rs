@@ -69,7 +69,8 @@ pub(super) trait DiskFile: Send + Sync {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes the whole buffer or fails, possibly after a partial write.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes the file `len` bytes long and allocates its space, if the file system supports that; otherwise writes allocate it.
+    /// Makes the file `len` bytes long. Also allocates its space, unless syncing is off or the file system does not support that; writes
+    /// then allocate it.
     fn reserve(&self, len: u64) -> io::Result<()>;
     /// Allocates the space that a sparse copy of the file lacks, if the file system supports that. The content does not change.
     fn fill_holes(&self) -> io::Result<()> {
@@ -103,7 +104,7 @@ pub(super) struct Directory {
     buffer: SharedBuffer,
     /// The directory itself. It stays open, because failing to open it for a sync, as when descriptors are short, would be fatal.
     handle: OnceLock<File>,
-    /// The directory's identity when its first frame was written.
+    /// The directory's identity at the first [`Disk::check_exists`], which accompanies each write of a frame.
     identity: OnceLock<FileId>,
     /// The last file that [`Disk::check_exists`] found in that directory.
     checked: Mutex<Option<CheckedFile>>,

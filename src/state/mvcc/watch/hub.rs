@@ -59,7 +59,8 @@ pub(super) struct MatchedEvents<'a> {
     pub(super) events: Vec<u32>,
     /// The size of these events as one batch, in bytes.
     cost: usize,
-    /// Whether the events exceed a queue's capacity. If so, they were dropped, and the watchers read them from the history.
+    /// Whether the events were dropped, because they exceed the queue size, or the events of all groups exceed [`COMMIT_QUEUES`] times that
+    /// size. The watchers then read them from the history.
     pub(super) overflows: bool,
 }
 
