@@ -1,5 +1,6 @@
-//! Decides which scheduled backups a node expects in its store, and so when it reports one as overdue. Without continuous backups, every
-//! node lists the store. No setting says whether a directory is shared, so a node has to infer that.
+//! Decides which scheduled backups a node expects in its store, and so when it reports one as overdue. Unless backups are continuous, every
+//! node lists the store regularly to look for them. A node can find another node's backups only if the store is shared. No setting says
+//! whether a directory is shared, so a node has to infer that.
 //!
 //! | backup store | `backup-overdue` is reported by |
 //! |---|---|
@@ -75,8 +76,8 @@ impl Expectation {
     /// Changes the expectation, and passes it on to the counters. `All` is final: once it is set, this does nothing.
     fn set(&self, new: Expected, now: SystemTime) {
         let mut expected = lock(&self.expected);
-        // A new leader's directory lacks the backups that other leaders made. So extend its deadline by the age of the newest backup that
-        // it knows, which makes the deadline count from now.
+        // A backup may take `jitter + interval` after its scheduled time to show up. A new leader is also `excused` for the age of the
+        // newest backup that it knows, because its directory lacks the backups that other leaders have made since.
         let excused = match (*expected, new) {
             (Expected::All, _) => return,
             (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),

@@ -113,8 +113,8 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
     assignments.into_values().collect()
 }
 
-/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name. `refuse` is called with the
-/// error of each invalid or unsupported value. It returns `Ok` to go on, or an error to stop.
+/// Stores the values in order, and adds warnings to `notes`, for example for an ignored flag or a deprecated name. `refuse` is called with
+/// the error of each invalid or unsupported value. It returns `Ok` to go on, or an error to stop.
 pub(super) fn apply(
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,

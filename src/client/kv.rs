@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// etcd's errors as [`Error::Apply`](crate::Error::Apply). These errors leave the outcome open:
     /// - The kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown): the key may have been written, or may be written later.
-    /// - `NoSpace` from etcd, which applies the write that exceeds its quota.
+    /// - `NoSpace`, if the server is etcd itself: etcd applies the write that exceeds its quota.
     /// - The kinds `Corrupt` and `Other`.
     ///
     /// After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was not
@@ -125,8 +125,8 @@ impl Client {
     /// Executes one of two lists of operations, depending on comparisons, as one atomic transaction.
     ///
     /// # Errors
-    /// As [`put`](Self::put). After an error that leaves the outcome open, including `NoSpace` from etcd, either all or none of the
-    /// operations were executed. After any other error, no operation was executed.
+    /// As [`put`](Self::put). After an error that leaves the outcome open, including `NoSpace` from an etcd server, either all or none of
+    /// the operations were executed. After any other error, no operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
         let is_read_only = crate::state::mvcc::txn::is_read_only(&request);

@@ -1,8 +1,8 @@
 //! Handles a member that has lost entries it had acknowledged, for example because its directory was replaced with an older copy.
 //!
-//! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks that entry, the member records the
-//! loss in its data directory. Until its log has caught up, the member does not stand for election. It also votes as it would have without
-//! the loss: only for a candidate whose log reaches the lost entry. The leader sends the entries again.
+//! A leader's heartbeat names the last entry that the member has acknowledged to that leader. If the member's log lacks that entry, the
+//! member records the loss in its data directory. Until its log has caught up, the member does not stand for election. It also votes as it
+//! would have without the loss: only for a candidate whose log reaches the lost entry. The leader sends the entries again.
 //!
 //! # Caveats
 //! - Only the leader that received the acknowledgements can reveal the loss, and only once its first heartbeat has arrived.

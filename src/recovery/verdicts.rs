@@ -9,8 +9,8 @@
 //! The servers a and b have writes that B lacks, and whose loss no operator has accepted.
 //! 1. Server a returns, and meets c. Each stores the other's cluster as a rival. Cluster A stops its writes; B goes on, because A has no
 //!    quorum.
-//! 2. Server b returns, and [adopts](Verdicts::adopt) a's verdict. A majority of A now runs, but A had stopped before that, so B still goes
-//!    on.
+//! 2. Server b returns, and [adopts](Verdicts::adopt) a's verdict. A majority of A now runs, but A had stopped its writes before that, so B
+//!    still goes on.
 //! 3. An operator keeps B. That decision is in B's log, so c [drops](Verdicts::drop_settled) its rival. At the next meeting a and b join B.
 //!
 //! # Invariants
@@ -47,7 +47,7 @@ pub(super) struct Verdicts {
     pub is_running: bool,
     /// Whether a majority of the voters is running.
     pub has_majority: bool,
-    /// The voters known to be running. Other voters are tracked only while this server has no leader.
+    /// The voters known to be running. While this server has a leader, the list has no voter but this server.
     pub running_voters: Vec<u64>,
     /// For an embedded node: the ids of the clusters that this cluster replaces, from the node's own record of its cluster. Earlier
     /// releases stored these ids only in that record, so they correct the [forks](crate::raft::timeline::forks) in the log summary.
@@ -99,8 +99,9 @@ impl Verdicts {
         }
     }
 
-    /// Applies the rule to a server of another cluster, and stores that cluster as a rival if the two have diverged. If either log summary
-    /// is missing, the verdict is `Apart`: no consequence, for now.
+    /// Applies the rule to a server of another cluster, and stores that cluster as a rival if the two have diverged. `meeting` has the
+    /// circumstances, such as whether the other cluster runs. If either log summary is missing, the verdict is `Apart`: no consequence, for
+    /// now.
     pub fn judge(&mut self, other: &ServerProfile, meeting: Meeting) -> Verdict {
         let (Some(own), Some(theirs)) = (self.log_summary(), &other.log_summary) else { return Verdict::Apart };
         let verdict = rule::meet(&own, theirs, meeting);
@@ -278,7 +279,8 @@ impl Rival {
     /// Whether the divergence is over: either the rival's servers would now join this cluster, or a new member has joined from each of
     /// their addresses. `own` and `voters` describe this cluster.
     fn is_settled(&self, own: &LogSummary, voters: &BTreeMap<String, u64>) -> bool {
-        // The rival's servers join if this cluster is their successor, and they lose no write without an operator's consent.
+        // The rival's servers join if this cluster is their successor, and they lose no write without an operator's consent. A rival
+        // without a log summary counts as joining.
         let would_join = self.log_summary.as_ref().is_none_or(|it| rule::succeeds(own, it) && rule::loss(own, it) != Loss::Unaccepted);
         let has_new_member = |(url, earlier): (&String, &u64)| voters.get(url).is_some_and(|current| current != earlier);
         would_join || (!self.servers.is_empty() && self.servers.iter().all(has_new_member))

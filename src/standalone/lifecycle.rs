@@ -59,7 +59,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a stopping server waits for its backups. The backup store may hang.
 const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for a join, in election timeouts. The leader first waits three election timeouts to hear from the former member.
+/// The time for a join, in election timeouts. If a member is still registered at the joiner's URLs, the leader first waits three election
+/// timeouts to hear from that member.
 const JOIN_TIMEOUTS: u32 = 15;
 
 /// The ports and the server of a process. The simulation replaces them.
@@ -138,6 +139,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
         let stop = self.stop;
         loop {
+            // `serve` returns `Ok` after a shutdown too. The loop then ends here, because `stop` is cancelled.
             let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
             // Only a member with an arbiter has a *profile*: the arbiter's description of the member and its cluster. The server needs two
             // facts from it. `divergence` is set if the cluster has diverged from another, and may require that writes are refused from the
@@ -196,6 +198,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Repeats [`attempt`](Self::attempt) until the member may start. Meanwhile the peer port answers the other members.
     async fn find_cluster(&mut self) -> Result<StartMode> {
+        // The server converts etcd's directory when it starts, so there is no cluster to look for.
         if when_unlocked(|| directory::read(self.config)).await? == Content::Etcd {
             return Ok(StartMode::Ordinary);
         }
@@ -282,10 +285,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // `is_copy` below detects a directory that was copied from another deployment: none of its stored peer URLs is in the settings. It
-        // must also catch a backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet
-        // (`is_unconfirmed`). That is a one-member cluster at the default peer URL, which the listed members could never join. It has no
-        // stored peers to compare, so pass the default URL as if it were a peer's.
+        // `is_copy` below detects a directory that was copied from another deployment: none of its stored peer URLs is in the settings. A
+        // backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet (`is_unconfirmed`), must
+        // count as a copy too: it is a one-member cluster at the default peer URL, which the listed members could never join. Such a
+        // directory has no stored peers to compare, so pass the default URL as if it were a peer's.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
@@ -457,7 +460,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 // while it serves exits, as in etcd.
                 Err(Error::Removed) if self.options.is_auto && !member.leadership.has_had_leader() => End::Removed,
                 Err(Error::Removed) => End::Failed(Error::Removed),
-                // Do not wait for a shutdown: the disk may be the cause.
+                // Any other stop is fatal. Skip `stop_server`, which could hang if the disk is the cause.
                 stopped => return stopped.and(Err(Error::Stopped)),
             },
             () = self.stop.cancelled() => End::Shutdown,

@@ -41,14 +41,15 @@
 //! # The incarnation
 //! A random number, generated when the directory is created. Members exchange their incarnations and store those of their peers. A member
 //! that returns with the same id but a new directory has lost its votes and acknowledged entries; its peers detect this by the changed
-//! incarnation. A directory from a release without incarnations is assigned an incarnation when it is opened.
+//! incarnation. A directory from a release without incarnations is assigned an incarnation when its server next starts.
 //!
 //! # The peers file
 //! `peers` has a line for each other member, with its id and peer URLs, and a checksum line as above. A member with a damaged state reads
 //! it to fetch a snapshot from its peers. A damaged `peers` file is treated like a missing one.
 //!
 //! # Invariants
-//! - The lock is taken before anything else is read or written, by one server at a time, in this process or another.
+//! - A server takes the lock before it reads or writes any of the member's files. Only one server holds it at a time, in this process or
+//!   another.
 //! - A directory written by another program or by a newer release is refused and not changed. An etcd data directory is converted by the
 //!   server before it is opened.
 

@@ -104,6 +104,7 @@ fn check(canonical: &str, value: &str, allows_http: bool) -> Result<(), String> 
             let (Some(url), true) = (url, has_host) else {
                 return Err(format!("is {shown:?}; it must be a URL that begins with https:// or http://"));
             };
+            // Only S3 is checked in advance. Without `allow_http`, the HTTP client of any other store refuses each unencrypted request.
             if canonical.starts_with("aws_") && url.scheme() == "http" && !allows_http {
                 return Err(format!("is {shown:?}, which is not encrypted; use https://, or set AWS_ALLOW_HTTP=true"));
             }

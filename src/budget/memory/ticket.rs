@@ -8,7 +8,7 @@
 //! |---|---|
 //! | *small*: up to [`SMALL_BYTES`] | never waits |
 //! | *modest*: up to [`MODEST_BYTES`](super::MODEST_BYTES) | may overtake larger waiters, by using a reserve beyond the limit |
-//! | larger | waits in the queue until its buffer, with the buffers that its data moves on to, is below the limit |
+//! | larger | waits in the queue until the part is below its limit; for reads and results, unread responses count too |
 //!
 //! A read often learns its size only as it goes, so it asks its ticket before it takes more memory. If the ticket cannot get that memory at
 //! once, the read drops everything that it holds, waits for a larger amount, and starts over. A large read also takes its account's
@@ -91,7 +91,8 @@ impl Account {
         self.admit(part, bytes).await
     }
 
-    /// Waits for the memory of a call's read whose size is known. A small read does not wait, and gets `None`.
+    /// Waits for the memory of a call's read whose size is known; `read_overhead` is not added. A small read does not wait, and gets
+    /// `None`.
     pub async fn admit_read(&self, bytes: usize) -> Result<Option<Charge>> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
@@ -99,7 +100,7 @@ impl Account {
         Box::pin(self.admit_call(Queued::of_read(bytes), bytes, Refusal::Reads)).await.map(Some)
     }
 
-    /// Waits for the memory of one step in which a lagging watch reads the history, if the step's size is known.
+    /// Waits for the memory of one step in which a lagging watch reads the history, if the step's size is known. Adds `read_overhead`.
     pub async fn admit_step(&self, bytes: usize) -> Result<Charge> {
         let bytes = bytes + self.read_overhead;
         self.admit(Queued::of_read(bytes), bytes).await
@@ -161,8 +162,8 @@ impl Ticket {
         let granted = match &self.charge {
             // Waiting cannot help a read above the ceiling. Deny it like any other; `wait` then reports the refusal.
             _ if memory.exceeds_ceiling(bytes) => None,
-            // A read that was already admitted to this part may grow, even if others wait, as long as the other buffers that count towards
-            // the part's limit stay below it. The new charge then replaces the old one.
+            // A read that was already admitted to this part may grow, even if others wait, as long as the part is below its limit without
+            // this read's own charge. The new charge then replaces the old one.
             Some(own) if own.part == part.into() => {
                 (memory.used_by_kind(part) - own.bytes() < memory.limit(part)).then(|| account.charge(part, wanted))
             }

@@ -79,7 +79,8 @@ impl QueueCalls {
 /// Calls for the Lock and Election services of a member, which act for clients that renew their leases themselves.
 impl Client {
     /// Enters a queue with a foreign lease, and waits until its key is first. The key then remains until it is deleted or the lease
-    /// expires. Sets the key's value unless `value` is `None`. Dropping the future leaves the queue in the background.
+    /// expires. Sets the key's value unless `value` is `None`. If the future is dropped, the key is removed from the queue in the
+    /// background.
     ///
     /// # Errors
     /// `SessionLost` if the key was deleted during the wait; `PermissionDenied` if the caller may no longer read the queue or write its
@@ -101,8 +102,8 @@ impl Client {
         };
 
         // `first_at > entered_at` means that the call has waited. The caller may have lost the permission to write meanwhile without any
-        // error, because waiting only reads. A local check is enough: the last read of the wait has brought this member's users and roles
-        // up to date.
+        // error, because waiting only reads. `check_delete` tests that permission. A local check is enough: the last read of the wait has
+        // brought this member's users and roles up to date.
         if entry.first_at > entry.entered_at
             && let ClientBackend::InProcess(member) = &self.backend
         {

@@ -234,8 +234,8 @@ impl Admin {
 /// The message of a request that has failed or timed out.
 async fn ask(client: &mut NodeClient, request: SurveyRequest, timeout: Duration) -> Result<Surveyed, String> {
     loop {
-        // The survey travels as an extension of a `Present` request. A node that belongs to a cluster sends the response of the same name,
-        // and any other response means that the node is unbound.
+        // The survey travels as an extension of a `Present` request. A node that belongs to a cluster answers with `NodeResponse::Present`.
+        // Any other response means that the node is unbound.
         let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
         let reply =
             client.exchange(timeout, None, &NodeRequest::Present { from: None }, Extension { command, ..Extension::default() }).await;

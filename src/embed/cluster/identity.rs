@@ -1,5 +1,5 @@
 //! The rules that keep a node's id with one process, even if its directory is copied. Pure logic, which
-//! [`exchange`](crate::embed::exchange) applies.
+//! [`exchange`](crate::embed::exchange) applies. Here a *copy* is always a process that runs on a copied directory.
 //!
 //! Each run of a node has a random session. Two runs of one node at the same time are *twins*, and the twin that keeps the id is the
 //! *holder*. A node that appears with another session has restarted, moved or been copied. Its URL does not tell these cases apart, because
@@ -13,11 +13,11 @@
 //! n2' also checks whether it is a copy itself, if its address has changed or another run of n2 answers at the URL that n2' advertises. It
 //! asks the servers and the nodes in `JOIN`, and starts its server only once it has found that it is not a copy.
 //!
-//! A copy notes on disk that it is one, moves its data out of use, and joins as a new node. Here *copy* always means a copied directory.
-//! Members guard their links in the same way; see [`crate::net::peer`].
+//! A copy notes on disk that it is one, moves its data out of use, and joins as a new node. Members guard their links against copies too;
+//! see [`crate::net::peer`].
 //!
 //! # Invariants
-//! - Nothing that a copy sends is stored, and it gets neither the cluster record (the CA and other shared facts) nor a certificate.
+//! - Nothing that a copy sends is stored. A copy gets neither the cluster record (the CA and other shared facts) nor a certificate.
 //! - A server that has a leader never counts as a copy. So two running clusters, one cloned from the other, leave each other alone.
 //!
 //! # Caveats

@@ -161,6 +161,7 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
         return Ok(());
     }
 
+    // The other servers that are up. A client is ranked as an addition to them.
     let staying = node.roster.recent_servers();
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
@@ -188,8 +189,9 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     Err(failure)
 }
 
-/// Re-enables writes. A cluster refuses them once it finds an older cluster with the same `JOIN`. This function dismisses both kinds of
-/// older clusters: those with a quorum, which the record lists, and the *claimants*, which have none and are stored separately.
+/// Re-enables writes. A cluster refuses them once it finds an older cluster with the same `JOIN`. This function marks the known older
+/// clusters as *dismissed*, so that they no longer count. The record lists those that have a quorum. Those without a quorum, the
+/// *claimants*, are stored separately.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
     let claimants = node.record.claimants();
     let dismiss = |record: &mut Record| {

@@ -1,6 +1,7 @@
 //! The inputs and the output of the [reconciler](super::reconciler).
 //!
-//! A *server* is a node that runs a member, and a *client* is any other node. To *promote* a client is to make it a server.
+//! A *server* is a node that runs a member, and a *client* is any other node. To *promote* a client is to make it a server. An operator
+//! *drains* a server to have it give up its vote.
 
 use std::time::Duration;
 
@@ -125,7 +126,8 @@ impl ObservedServer {
     /// After a rollback the client has the server's node id; after a reinstallation only the name and the address match.
     pub fn is_succeeded_by(&self, client: &ObservedClient) -> bool {
         let who = &client.who;
-        // A promoted server (one with a `node`) has no name until it has caught up. Until then any name matches.
+        // After its promotion, a server has no name until it has caught up, so any name matches meanwhile. That does not apply to a member
+        // that was added by hand, which has no `node`.
         let has_name = who.name == self.name || (self.name.is_empty() && self.node.is_some());
         let has_address = host_port(&who.peer_url) == host_port(&self.peer_url);
         self.node == Some(who.node) || (has_name && has_address)

@@ -56,8 +56,8 @@
 //!
 //! A step with more than 512 watches takes so long that, under steady writes, a new commit would always arrive before its result, and the
 //! watches would never become synced. So when only the commits since the previous step are left to read, such a step runs directly on the
-//! thread that polls the session. It still runs on another thread if it would read a *long write*, a request that may have changed very
-//! many keys.
+//! thread that polls the session, which avoids the wait for another thread. The step still runs on another thread if it would read a *long
+//! write*, a request that may have changed very many keys.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Each watch has a serial
@@ -110,7 +110,7 @@ pub(crate) struct WatchLimits {
     /// A response with more bytes of events is split if the watch requested fragments.
     pub fragment_bytes: usize,
     /// The maximum number of records, and of bytes, that one catch-up step reads from the history, whether they match a watch or not. Such
-    /// a step takes 1 or 2 ms from a cold disk. A single revision that exceeds these limits gets a step of its own.
+    /// a step takes 1 or 2 ms from a cold disk. A step stops only between revisions, so its last revision may exceed these limits.
     pub catch_up_records: usize,
     pub catch_up_bytes: usize,
     /// Maximum number of events that one step collects for all groups of watches together. A step that reaches this number, or

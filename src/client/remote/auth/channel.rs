@@ -186,7 +186,7 @@ impl Service<Request<Body>> for AuthChannel {
         }
 
         // `ResponseMemory::current` is set only while a proxy forwards a call. A large response then waits for memory before its body is
-        // read.
+        // read. No frame arrives during that wait, so `gate` itself records activity while a write's response waits.
         let response = self.channel.call(request);
         let activity = self.activity.clone();
         let response = match ResponseMemory::current() {

@@ -221,10 +221,10 @@ impl CatchUpStep {
                     continue;
                 }
 
-                // A group gets all of a revision or none of it. So once the step is full, there are two cases. If this group has no event
-                // of the revision yet (`!is_served`), it defers the revision to the next step. Otherwise, the later half of `served` defer
-                // the revision, which frees room for the earlier half. Deferring all groups but one would be slower: the revision would
-                // take one step for each group.
+                // A group gets all of a revision or none of it. So once the step is full, and some group has begun the revision, there are
+                // two cases. If this group has no event of the revision yet (`!is_served`), it defers the revision to the next step.
+                // Otherwise, the later half of `served` defer the revision, which frees room for the earlier half. Deferring all groups but
+                // one would be slower: the revision would take one step for each group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
                 let is_full = events >= limits.catch_up_events || event_bytes >= limits.queue_bytes;
                 if is_full && !served.is_empty() {
@@ -284,8 +284,8 @@ impl CatchUpStep {
             None => history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut visit)?,
         }
 
-        // Find the revision that the step has reached, and update the credit. Catching up resets the credit. Until then, a lookup earns the
-        // records that it has skipped, and a scan the records that no watch needed.
+        // Find the revision that the step has reached, and update the credit. The credit is reset once the newest revision is reached.
+        // Otherwise a lookup sets it to the number of records skipped, and a scan adds the number of records that no watch needed.
         let position = if is_cut { last } else { listed.as_ref().map_or(upto, |listed| listed.upto) };
         let reached_newest = position == upto;
         if reached_newest {
