@@ -1,9 +1,9 @@
-//! Maintenance.Downgrade: prepares the cluster for members of the previous release.
+//! Maintenance.Downgrade: records and reports whether a downgrade is enabled.
 //!
 //! In etcd, members of two releases can run together while a downgrade is enabled. That setting is cluster-wide, so it is stored in the
-//! log, as a cluster version lower than the members' version. quorate stores it in the same way, but it has only two effects: it shows in
-//! the Status call, and it sets the storage version in snapshots for etcd's clients. No data is converted, because no quorate release
-//! corresponds to etcd 3.6. quorate reports itself as etcd 3.7, so 3.6 is the only valid target:
+//! log, as a cluster version lower than the members' version. quorate stores the setting in the same way, but uses it only in the Status
+//! call, and for the storage version in snapshots for etcd's clients. No data is converted, because no quorate release corresponds to etcd
+//! 3.6. quorate reports itself as etcd 3.7, so 3.6 is the only valid target:
 //!
 //! ```text
 //! validate 3.6    returns 3.7 if the downgrade could be enabled

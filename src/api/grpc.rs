@@ -220,7 +220,7 @@ pub(crate) struct Router {
     stats: Arc<CallStats>,
 }
 
-/// Checks a call's path, headers and client certificate before any other processing.
+/// Checks a call's path, headers and client certificate before its method is served.
 type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Result<Admission, Status> + Send + Sync>;
 
 /// Given a call's path and headers, returns a future that resolves to an error when the stream must be closed.
@@ -369,7 +369,7 @@ impl Router {
         self.add(service, method, MethodKind::BidiStream, move |call| duplex::serve(call, metrics.start(), |opened| open(&state, opened)))
     }
 
-    /// Sets the guard, which runs first on every call and either rejects it or identifies the caller.
+    /// Sets the guard, which runs on every gRPC call before the handler, and either rejects the call or identifies the caller.
     pub fn guard(
         self,
         guard: impl Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Result<Admission, Status> + Send + Sync + 'static,
@@ -381,7 +381,7 @@ impl Router {
         Router { interceptor, ..self }
     }
 
-    /// Sets the condition that closes long-lived streams. Applies to methods added after this call.
+    /// Sets the condition that closes long-lived streams. Applies to `server_stream` and `bidi_stream` methods added after this call.
     pub fn stream_end(self, end: impl Fn(&str, &HeaderMap) -> BoxFuture<'static, Error> + Send + Sync + 'static) -> Self {
         Router { stream_end: Arc::new(end), ..self }
     }
@@ -477,7 +477,7 @@ impl Router {
         }
     }
 
-    /// Records an admitted call in the metrics, and passes it to its method's handler.
+    /// Records an admitted call in the metrics, and passes it to its method's handler. Refuses a call of an unknown method.
     fn serve(
         &self,
         caller: Caller,

@@ -141,7 +141,8 @@ impl Api {
             next = rest.next().map(|(_, id)| id);
         }
 
-        // Sort by expiry time, as etcd's leader does. A long list is sorted on a blocking thread.
+        // Sort by expiry time, as etcd's leader does. A follower knows no expiry times, so its list stays ordered by id. A long list is
+        // sorted on a blocking thread.
         let is_long = expiries.len() > STEP_LEASES;
         let sort = move || {
             expiries.sort_unstable();

@@ -4,7 +4,7 @@
 //! # Invariants
 //! - The first key of the file encrypts, and all of them decrypt.
 //! - An object whose name ends with [`ENCRYPTED`] is never read as plain text.
-//! - No error quotes the key file.
+//! - No error quotes the content of the key file.
 //!
 //! # Caveats
 //! - age does not authenticate the sender: anyone who has the public key can forge a backup. The public key is therefore never printed or
@@ -75,7 +75,7 @@ impl Keys {
     }
 
     fn parse(bytes: &[u8]) -> Result<Keys, String> {
-        // Keys are ASCII and have a checksum. Dropping zeros and non-ASCII bytes handles byte order marks and UTF-16 alike.
+        // Keys are ASCII and have a checksum. Dropping NUL and non-ASCII bytes handles byte order marks and UTF-16 alike.
         let text: String = bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
         let text = text.replace("\r\n", "\n");
 

@@ -86,7 +86,8 @@ impl Cluster {
     /// - `Config` if a file cannot be used, if the nodes use an external etcd, or if the endpoints are split evenly between clusters.
     pub async fn client(&self) -> Result<Client> {
         let (urls, client) = self.endpoints_and_client().await?;
-        // Several endpoints from the operator may lead to different clusters. Keep only those of the cluster with the most answers.
+        // Several endpoints may lead to different clusters, so drop those that answer for any but the largest one. This check is skipped
+        // for a single endpoint, and for embedded nodes.
         if self.admin.is_some() || urls.len() < 2 {
             return Ok(client);
         }

@@ -1,5 +1,5 @@
-//! TLS between the nodes, and to an external etcd. Either both sides have certificates, or plain text must be allowed explicitly. This
-//! module sets up a node's connections accordingly, and checks that its settings fit the transport that its cluster already uses.
+//! TLS between the nodes, and to an external etcd. Beyond loopback, both sides need certificates, unless plain text is allowed explicitly.
+//! This module sets up a node's connections accordingly, and checks that its settings fit the transport that its cluster already uses.
 //!
 //! ```text
 //! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients must present a certificate, and so must the node itself

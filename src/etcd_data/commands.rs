@@ -27,7 +27,7 @@ use crate::raft::apply::FROM_ETCD;
 use crate::state::auth::Caller;
 
 /// Maximum number of comparisons and operations in one Txn, including nested ones. The limit bounds the memory: an item of two bytes in the
-/// file can take over a hundred once it is decoded. etcd's default limit is 128 for each list.
+/// file can need more than a hundred bytes once it is decoded. etcd's default limit is 128 for each list.
 const TXN_ITEMS_MAX: usize = 1 << 19;
 
 /// The depth at which prost stops decoding.

@@ -3,7 +3,7 @@
 //! # Queries
 //! | | |
 //! |---|---|
-//! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone and no other is elected yet |
+//! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone; 0 in a later term whose leader is not known yet |
 //! | [`has_leader`](LeaderTracker::has_leader) | whether that leader was heard from recently; this is reported to clients |
 //! | [`leader_lost`](LeaderTracker::leader_lost) | since when that leader is known to be gone, so that an election need not wait |
 //! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member can serve reads and writes without any other member |
@@ -43,7 +43,7 @@ pub(crate) struct LeaderTracker {
     leader_changed: Notify,
     /// When `leader` last changed.
     leader_since: Mutex<Instant>,
-    /// When a leader's message was last accepted.
+    /// When a leader's message was last accepted. Unlike the method `heard`, this ignores progress on a large append.
     heard: Mutex<Option<Instant>>,
     is_sole_voter: AtomicBool,
     is_member: AtomicBool,
@@ -232,7 +232,7 @@ impl LeaderTracker {
     }
 
     /// Whether there is a live leader: it was heard from within two election timeouts or, if this member leads, a quorum has responded
-    /// within that time. [`leader`](Self::leader) keeps the old leader's id until another is elected, and after a restart
+    /// within that time. [`leader`](Self::leader) keeps the old leader's id until this member enters a later term, and after a restart
     /// names the leader of the stored vote, which may be long gone.
     pub fn has_leader(&self) -> bool {
         let recent = 2 * self.election_timeout;

@@ -20,7 +20,7 @@
 //! | [`unary`] | one gRPC call per message, for releases without streams |
 //!
 //! # Invariants
-//! - A call fails when the other side is silent or its handler is late, never because the message is large or the link is slow.
+//! - A call times out when the other side is silent or its handler is late, never because the message is large or the link is slow.
 //! - [`CallError::Unserved`] means that the call had no effect. A graceful close leaves no call with an unknown outcome.
 //! - All streams of a link lead to one process. A second process with the member's id is refused for as long as the first one responds.
 

@@ -10,7 +10,8 @@
 //!
 //! # Invariants
 //! - The backup's members are not restored: they do not belong to the new cluster, whatever their ids.
-//! - No member leads in term 1. All members start with a vote for the lowest id in that term, but the first leader is elected in term 2.
+//! - No member leads in term 1. Each member's stored vote is for the lowest id in that term, but does not mark that candidate as elected.
+//!   The first leader is therefore elected in a later term.
 
 use std::collections::BTreeMap;
 

@@ -162,11 +162,12 @@ impl OpenMember {
         }
 
         super::force_new_cluster::apply(config.force_new_cluster, forcing, &mut dir, &wal, &membership, &connector).await?;
+        // A forced start has stored a new cluster id.
         identity.cluster_id = dir.identity().map_or(identity.cluster_id, |stored| stored.cluster_id);
 
         if discovered.is_none() && !identity.joined && wal.log_state().last.is_none() {
-            // A member with an empty log that has not `joined` an existing cluster has yet to bootstrap. If its first start was
-            // interrupted after it had stored its identity, the initial members have to be discovered again.
+            // `joined` marks a member that was given its id instead of deriving it. Any other member with an empty log has yet to
+            // bootstrap. If its first start was interrupted after it had stored its identity, discover the initial members again.
             discovered = discover(config, given_up).await?;
         }
 
@@ -197,6 +198,7 @@ impl OpenMember {
             let config = discovered.as_ref().unwrap_or(config);
             dir.set_identity(match origin {
                 Origin::Configured => {
+                    // While the identity is obtained, check that no peer runs etcd. An error of that check takes precedence.
                     let etcd_check = from_etcd::refuse_etcd_peers(bootstrap::initial_peer_urls(config, &config.name), connector);
                     let (etcd_check, identity) = tokio::join!(etcd_check, Self::identify(config, IdScheme::Sha1, connector, given_up));
                     etcd_check.and(identity)?
@@ -257,7 +259,7 @@ impl OpenMember {
         initial_identity(config, ids, connector).await
     }
 
-    /// As [`identify`](Self::identify), for the member of an embedded node.
+    /// As [`identify`](Self::identify), for the member of an embedded node. Its ids are derived with SHA-256, not with etcd's SHA-1.
     ///
     /// # Errors
     /// `Config`; `Removed` if its promotion was cancelled.
@@ -286,7 +288,7 @@ impl OpenMember {
             return Err(Error::Removed);
         }
 
-        // The term and index of an entry that this member has acknowledged, but that its log no longer holds.
+        // Set only if the log has lost entries: the term and index of an entry that this member has acknowledged, but no longer holds.
         let lost_entries = member_dir.as_deref().map(lost_entries).transpose()?.flatten();
         let compacted_at = Arc::new(AtomicU64::new(0));
         let health = watch::Sender::new(Health::Running);
@@ -309,9 +311,9 @@ impl OpenMember {
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
 
-        // A new log gets the initial membership, unless the member joins an existing cluster. With `initial-cluster-state=auto`, the member
-        // that bootstraps is marked as `joined` too. It is recognized by having `member_ids`, the ids that it has collected from all
-        // initial members.
+        // A new log gets the initial membership, unless the member joins an existing cluster. `joined` alone does not tell: with
+        // `initial-cluster-state=auto`, the member that bootstraps does not derive its id either, and so has that mark too. That member is
+        // recognized by `member_ids`, the ids that it has collected from all initial members.
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
         if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;

@@ -749,8 +749,8 @@ impl Lessor {
 /// often than the interval is never checkpointed, and needs no log entries at all.
 fn new_clock(interval: Option<Duration>, ttl: i64, now: Duration, expiry: Duration) -> Clock {
     let checkpoint = interval.map(|interval| match INTERVAL_MAX.min(seconds(ttl) / INTERVALS_PER_TTL) {
-        // A lease is *long* if its share of the TTL is more than twice `interval`, and then uses that longer interval. Its checkpoint is
-        // moved earlier, to a multiple of `interval`, so that many leases share a log entry.
+        // A lease is *long* if the interval derived from its TTL is more than twice `interval`, and then uses that longer interval. Its
+        // checkpoint is moved earlier, to a multiple of `interval`, so that many leases share a log entry.
         longer if longer > 2 * interval => round_up(now.saturating_add(longer - interval), interval.as_secs().max(1)),
         _ => now.saturating_add(interval),
     });

@@ -26,7 +26,7 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(10);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of records that add one more [`SEARCH_INTERVAL`] to the pause between two lookups.
+/// While the node belongs to no cluster, the pause grows by one [`SEARCH_INTERVAL`] per `RECORDS_PER_STEP` records in the answer.
 const RECORDS_PER_STEP: usize = 20;
 
 /// The records of each name, keyed by its entry, `name:port`.
@@ -90,7 +90,8 @@ impl Records {
         entries.iter().filter_map(|entry| self.0.get(entry)).any(|name| name.machines() > 1)
     }
 
-    /// The entries, with each name replaced by its records if it has any. Loopback addresses are left out, unless there is nothing else.
+    /// The entries, with each name that has records replaced by them, whether or not the name is a pool. Loopback addresses are left out,
+    /// unless there is nothing else.
     pub fn expand(&self, entries: &[String]) -> BTreeSet<String> {
         let expand = |entry: &String| match self.0.get(entry).filter(|name| !name.addresses.is_empty()) {
             Some(name) => name.addresses.keys().map(SocketAddr::to_string).collect(),

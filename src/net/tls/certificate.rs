@@ -81,6 +81,7 @@ impl Hosts {
         }
         let name = normalized(host);
         let parent = name.split_once('.').filter(|(first, _)| !first.is_empty() && *first != "*").map(|(_, parent)| parent);
+        // `name` is `host` without a trailing dot. Compare with `host` too, because a listed name may also end with that dot.
         self.names.iter().any(|own| {
             let is_wildcard = own.strip_prefix("*.").zip(parent).is_some_and(|(own, parent)| own.eq_ignore_ascii_case(parent));
             is_wildcard || own.eq_ignore_ascii_case(&name) || own.eq_ignore_ascii_case(host)

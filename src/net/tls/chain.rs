@@ -99,7 +99,7 @@ impl TrustedCertificates {
     /// Checks that a chain leads from `leaf` through some of `intermediates` to a trusted certificate.
     ///
     /// # Errors
-    /// The reason why the leaf itself, or the last chain that was found, is refused.
+    /// The reason why the leaf itself, or the last chain that was found, is refused; `UnknownIssuer` if no chain was found.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,

@@ -33,7 +33,7 @@ impl NetVote<TypeConfig> for MemberClient {
             biased;
             () = round.abandon.cancelled() => Err(unreachable(self.id(), &Status::cancelled("the round of pre-votes has ended"))),
             response = self.poll_pre_vote(rpc, &round) => {
-                // Record a grant in the round, besides returning it to openraft.
+                // `member::election` also counts the grants, independently of openraft.
                 lock(&round.granted).extend(response.vote_granted.then_some(self.id()));
                 Ok(response)
             }
@@ -48,8 +48,8 @@ impl MemberClient {
         let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
         loop {
             match self.request_vote(&rpc, true).await {
-                // This candidate must adopt the voter's term, and openraft adopts a term only from a refusal. So report a refusal, even if
-                // the pre-vote was granted, as it is by a voter of release 0.1.2 or earlier.
+                // This candidate must adopt the voter's term, and openraft adopts a term only from a refusal. A voter of release 0.1.2 or
+                // earlier may grant the pre-vote in this case, so always report a refusal.
                 Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
                     return VoteResponse { vote_granted: false, ..response };
                 }

@@ -18,8 +18,8 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
     events.iter().map(|event| size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)).sum()
 }
 
-/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. Without `memory-limit`, they may take 256 MiB. The rest
-/// of the limit is for one further message of each watch, and for the events of a member in the same process.
+/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. That limit is at most 512 MiB, as it is without
+/// `memory-limit`. The rest of the limit is for one further message of each watch, and for the events of a member in the same process.
 const POOL_SHARE: usize = 2;
 
 /// The number of copies of a revision's events that a proxy holds at once: as they arrive, as it sends them, and encoded.
@@ -63,8 +63,10 @@ impl Unread {
         pool.used(Buffer::Events) > bytes_max && bytes > bytes_max / watches.max(1)
     }
 
+    /// Checks that the process has memory for [`REVISION_COPIES`] copies of one revision's events, which take `bytes` each.
+    ///
     /// # Errors
-    /// A refusal, if the `bytes` of one revision's events would take the process beyond `memory-ceiling`.
+    /// `ResourceExhausted` if the copies would take the process beyond `memory-ceiling`.
     pub fn check_revision(&self, bytes: usize) -> Result<()> {
         self.0.pool().check_ceiling(REVISION_COPIES * bytes, "list the keys again, or watch them at a server")
     }
@@ -129,7 +131,7 @@ impl Fragments {
     /// that its last revision may be incomplete.
     ///
     /// # Errors
-    /// `ResponseTooLarge`.
+    /// `ResponseTooLarge` if the events that are held back exceed [`REVISION_BYTES_MAX`].
     pub fn join(&mut self, mut events: Vec<WatchEvent>, is_continued: bool) -> Result<Vec<WatchEvent>> {
         self.bytes += size_of_events(&events);
         self.events.append(&mut events);

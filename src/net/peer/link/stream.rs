@@ -227,8 +227,8 @@ impl Stream {
         lock(&self.state).quiet >= QUIET_INTERVALS
     }
 
-    /// Whether the stream has only just opened. If the peer reports that it has no stream for this lane, the report may be older than the
-    /// stream.
+    /// Whether the stream has only just opened. Such a stream is kept even if the peer reports that it has no stream for this lane, because
+    /// the report may be older than the stream.
     pub(super) fn is_new(&self) -> bool {
         lock(&self.state).age < SILENCE_INTERVALS
     }
@@ -397,6 +397,7 @@ impl Driver<'_> {
     }
 
     fn admit_call(&self, tag: u8) -> Result<Method, Status> {
+        // If the peer is no longer admitted, this sets `goodbye`, whose reason then refuses the call.
         self.check_admission();
         let state = lock(&self.stream.state);
         if let Some(reason) = &state.goodbye {

@@ -43,7 +43,8 @@ struct Collected {
 struct Collector {
     revision: i64,
     groups: Vec<Collected>,
-    /// The maximum bytes of events for one group, and the memory that is left for all groups together.
+    /// The maximum encoded size of one group's events, and the memory that is left for all groups together. In memory, each event takes
+    /// `EVENT_BYTES` more than its encoded size.
     group_bytes: usize,
     bytes_left: usize,
     /// The work of the current step; see [`STEP_VISITS`].
@@ -82,13 +83,13 @@ impl Collector {
 }
 
 impl WatchHub {
-    /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock. If the writer
-    /// has dropped the commit's events to save memory, they are read back from the tail of the history. So call this before
-    /// `History::commit`, after which the records may leave the tail.
+    /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock. If the commit's
+    /// events were dropped to save memory, they are read back from the tail of the history. So call this before `History::commit`, after
+    /// which the records may leave the tail.
     pub fn publish_in_steps(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) {
         let events = &committed.events;
-        // A commit is small if it has few events, and they reach few watches: `add_key` returns false once the deliveries exceed a limit.
-        // `fan_out` is `None` if there is no watch.
+        // Publish in one step if there is no watch (`fan_out` is `None`), or if the commit is small: it has few events, and they reach few
+        // watches. `add_key` returns false once the deliveries exceed a limit.
         let is_small = |mut fan_out: FanOut<'_>| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key));
         if !committed.has_dropped_events && self.fan_out().is_none_or(is_small) {
             return self.publish(committed);
@@ -157,6 +158,7 @@ impl WatchHub {
     /// Queues each group's events for its watches, or marks the watches as behind if the events have exceeded a limit.
     fn deliver_in_steps(&self, committed: &Committed, groups: Vec<Collected>, pause: &dyn Fn()) {
         let revision = committed.revision;
+        // If the commit has a single event, all groups share one batch.
         let shared = (committed.events.len() == 1).then(|| Batch::new(revision, committed.events.clone()));
         let mut delivered = 0;
 
