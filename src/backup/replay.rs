@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //! - Each entry is applied once, in order. Segments may overlap, because committed entries are equal on all members.
-//! - Each segment must agree with the last applied entry, which is checked by that entry's checksum, or *fingerprint*. A mismatch means
-//!   that two copies of a member have shipped different histories.
+//! - Each segment must agree with the last entry of the previous segment, which is checked by that entry's checksum, or *fingerprint*. A
+//!   mismatch means that two copies of a member have shipped different histories.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -137,8 +137,9 @@ impl RestorePlan {
         let base = match named {
             Some(base) if base.state_ms < unix_ms(time) => base,
             Some(base) => return Err(Error::Config(format!("{} is later than --to-time; name its store instead", base.path.display()))),
-            // Choose the last backup before the time, ignoring copies of the cluster that have run only on other machines. If that backup
-            // is of a copy that may have been a trial or a real restore, `refuse_copy` leaves the choice to the operator.
+            // Choose the last backup before the time, ignoring copies of the cluster that have run only on other machines. The chosen
+            // backup may still be of a copy, and it is unknown whether that copy was a trial or a real restore. `refuse_copy` then leaves
+            // the choice to the operator.
             None => choice::before_time(&choice::without_bystanders(catalog.clone(), own_urls), time, store.keys().encrypts())
                 .and_then(|base| choice::refuse_copy(&base, &catalog, own_urls).map(|()| base))
                 .map_err(|refusal| Error::Config(refusal.explain(&*store).replace("--latest", "--to-time TIME")))?,
@@ -174,8 +175,8 @@ impl RestorePlan {
                 return Ok(false);
             }
             let (segment, entries) = fetched?;
-            // A segment records its upload time in whole seconds, and none of its entries is later. Stop at the first segment that may
-            // contain writes after the wanted time.
+            // Only a segment's upload time is known, rounded down to seconds. A segment from the wanted time's second or later may contain
+            // writes after that time, so stop before it.
             has_reached_time = options.to_time.is_some_and(|time| segment.created_unix_s >= unix_ms(time) / 1000);
             if has_reached_time {
                 return Ok(false);
@@ -318,7 +319,7 @@ pub(super) fn read_ahead(
         Ok((segment, entries))
     };
 
-    // Each reader holds one segment in memory. Use the most readers for which every round of segments fits into `READ_AHEAD_BYTES`.
+    // Each reader holds one segment in memory. Use the most readers whose segments together always fit into `READ_AHEAD_BYTES`.
     let fits = |readers: &usize| segments.chunks(*readers).all(|ahead| ahead.iter().map(|it| it.bytes).sum::<u64>() <= READ_AHEAD_BYTES);
     let readers = (READERS_MIN..=store.concurrency()).rfind(fits).unwrap_or(READERS_MIN);
 

@@ -12,7 +12,7 @@
 //! | a login | its token has a lower log index than the previous one | is repeated |
 //! | a mirror | any proof that its reads and watches find | lists its keys again |
 //!
-//! A healthy etcd gives similar signs, which are therefore no proof:
+//! These signs are exceptions. They are no proof, because a healthy etcd gives them too:
 //!
 //! | sign | harmless cause |
 //! |---|---|

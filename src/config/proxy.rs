@@ -11,7 +11,8 @@ use crate::error::{Error, Result};
 pub struct ProxyConfig {
     /// The client URLs of the cluster.
     pub endpoints: Vec<Url>,
-    /// A domain whose SRV records list the endpoints. If any record is accepted, the accepted records replace `endpoints`.
+    /// A domain whose SRV records list the endpoints. The records that `insecure_discovery` allows replace `endpoints`, unless there are
+    /// none.
     pub discovery_srv: String,
     /// A suffix for the service names of those records.
     pub discovery_srv_name: String,
@@ -28,7 +29,7 @@ pub struct ProxyConfig {
     pub server: Config,
     /// The address that the member list reports instead of the real members. If empty, the real members are reported.
     pub advertise_client_url: String,
-    /// A prefix under which proxies register their addresses. The member list then shows all of them.
+    /// A prefix under which proxies register their addresses. The member list then shows all registered proxies.
     pub resolver_prefix: String,
     /// The TTL of the registration under `resolver_prefix`, in seconds.
     pub resolver_ttl: i64,

@@ -14,12 +14,14 @@
 //! - *Side*: one of several diverged histories.
 //! - *The decision*: the cluster's id and first servers, as agreed in the nodes' bootstrap.
 //! - *Promotion*: making a client node a server.
+//! - *Cause for removal*: an operator has asked; or the server was silent for `KV_REPLACE_AFTER` under one leader, has a replacement on its
+//!   machine, has stalled, is drained, or is being moved.
 //! - *Run*: one start of a node's process.
 //! - *Reserved id*: a random member id that a standalone process without data keeps in memory, so a restart loses it.
-//! - *A copy*: a node that runs from a copied directory.
+//! - *A copy*: in the first table, a node that runs from a copied directory; in the last, a restored cluster that replaces no other.
 //! - *Old copy*: data that a node has set aside.
 //!
-//! For nodes, and for members in general:
+//! Evidence that begins with "also" is needed in addition to that of the previous row. For nodes, and for members in general:
 //!
 //! | step | evidence | module |
 //! |---|---|---|
@@ -29,10 +31,10 @@
 //! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
 //! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and its cluster was never seen running | `recovery::self_restore` |
 //! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
-//! | start a node's server empty | named by the decision or a promotion; its node and peers know of no earlier start | `cluster::member` |
+//! | start a node's server empty | the decision or a promotion names it; its node and peers know of no earlier start | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows of an earlier start | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
-//! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a replacement on its machine, has stalled, is drained, or is being moved | `reconcile` |
+//! | remove a voter | a quorum commits it; there is a cause for removal | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |
 //! | set data aside as replaced | a peer of the same history has applied the removal | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |

@@ -1,7 +1,7 @@
 //! Decides whether this member stops when a peer refuses its calls. A peer refuses them for one of three reasons:
 //! - This member was removed.
 //! - This member's data directory is not the one that it had before.
-//! - This member is a duplicate: another process runs with the same member id.
+//! - This member is a duplicate: another process runs with the same member id, and has just answered the peer.
 //!
 //! The refusing peer may be the one that is wrong. Suppose that a backup is restored on two of three machines, and the third machine
 //! returns with its old directory. The third member then has the same cluster id as the others, but a different history. So a refusal stops
@@ -11,7 +11,7 @@
 //! |---|---|
 //! | another data directory | it holds no data, its own membership omits it, or the voters that accept it are too few for a quorum |
 //! | removed | it has applied its removal, or is known to share a history with the peer, or a condition of the previous row holds |
-//! | duplicate | it has no leader, and has run for two election timeouts. The other process is alive: it has just answered the peer |
+//! | duplicate | it has no leader, and has run for two election timeouts |
 //!
 //! # Invariants
 //! - One member from another history never stops a majority. The majority refuses that member in turn, so it takes no part in the

@@ -11,7 +11,7 @@
 //! [`RECENT_BYTES`]. Older entries, needed after a restart or for a lagging member, are read from the segments.
 //!
 //! # Damaged entries
-//! openraft stops at any error of its storage, so a damaged entry is hidden from it until the segment is purged:
+//! openraft stops at any error of its storage, so a damaged entry is hidden from these two readers until the segment is purged:
 //!
 //! | reader | gets | and then |
 //! |---|---|---|
@@ -299,8 +299,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // A vote's `leader_id` is its term and candidate. If both are on disk, the new vote only adds that the candidate has won, which
-        // is harmless to forget. So do not wait for the write, which saves two syncs per election.
+        // A vote's `leader_id` is its term and candidate. If the saved vote has the same ones, the new vote only adds that the candidate
+        // has won, which is harmless to forget. So do not wait for the write, which saves two syncs per election.
         if self::vote(&self.wal)?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
         }

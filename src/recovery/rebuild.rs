@@ -7,7 +7,8 @@
 //! plan still holds. Only then does the embedded or standalone mode install the result in place of the current server.
 //!
 //! # Invariants
-//! - A failure leaves the node's existing data unchanged. A crash also leaves the data unchanged, because an order is never stored.
+//! - A failure leaves the node's existing data unchanged. So does a crash: an order is kept only in memory, so a restart does not continue
+//!   it.
 //! - The backup store is needed only if it is the source, and even then the rebuild waits only while the store makes progress.
 
 use std::path::{Path, PathBuf};
@@ -39,7 +40,7 @@ const SAVED: &str = "source.backup";
 /// How long a restore from the backup store may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Creates the files of a new cluster in the layout of one mode. All methods block on the disk.
+/// Creates the files of a new cluster in the layout of the embedded or the standalone mode. All methods block on the disk.
 pub(crate) trait Staging: Send + Sync {
     /// Creates the empty staging directory.
     fn begin(&self) -> Result<PathBuf>;
@@ -141,7 +142,8 @@ impl Rebuilder {
 
     /// Stages and confirms the new cluster. Returns whether the caller is to install it; otherwise the order has failed.
     ///
-    /// `server` is this node's server, which must be stopped. `others` asks the other servers for their profiles, and is awaited last.
+    /// `server` gives access to the data of this node's server, which must be stopped. `others` asks the other servers for their profiles,
+    /// and is awaited last.
     pub async fn stage(
         &self,
         order: Order,

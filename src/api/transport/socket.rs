@@ -39,8 +39,10 @@ use crate::telemetry::metrics::CloseReason;
 use crate::util::sync::lock;
 
 /// Maximum bytes that are gathered for one write at the end of a poll of the connection's task. Further bytes cause an earlier write, or
-/// wait in h2. The buffer's allocation may be twice this size, and a connection whose socket is full keeps its buffer. To bound that memory
-/// when it is scarce, the limit is also at most a quarter of a stream's flow control window, which shrinks with the memory pool.
+/// wait in h2.
+///
+/// A connection whose socket is full keeps its buffer, whose allocation may be twice this size. So the limit is lower if memory is scarce:
+/// at most a quarter of a stream's flow control window, which shrinks with the memory pool.
 const GATHER_MAX: usize = 64 << 10;
 
 /// Maximum buffer capacity that is retained after a flush. It is also at most a 64th of a stream's flow control window.
@@ -73,7 +75,7 @@ impl SocketStream {
     pub async fn readable(&self) {
         // An error surfaces in the next read.
         let _ = match self {
-            // A new socket may be reported as readable although it is empty.
+            // Peek, because `readable` may report a new socket as readable although it is empty.
             SocketStream::Tcp(stream) => stream.peek(&mut [0]).await.map(drop),
             SocketStream::Unix(stream) => stream.readable().await,
             SocketStream::Tls(_) | SocketStream::Pipe(_) => Ok(()),
@@ -317,8 +319,8 @@ impl ConnectionIo {
         Ok(seen[..len] == PREFACE[..])
     }
 
-    /// Ready when the peer has closed its sending side, and all its bytes have been read. Poll it in the task that reads them, because it
-    /// registers no waker while bytes that were read ahead remain.
+    /// Ready when the peer has closed its sending side, and all its bytes have been read. Call this in the task that reads the input,
+    /// because it registers no waker while bytes that were read ahead remain.
     pub fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.sniffed.has_remaining() {
             return Poll::Pending;
@@ -444,7 +446,7 @@ impl AsyncWrite for ConnectionIo {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // With a timer, an earlier poll has already shut down the writing side.
+        // If `close_timer` is set, an earlier poll has already shut down the writing side.
         if self.close_timer.is_none() {
             ready!(lock(&self.out).poll_shutdown(cx))?;
         }

@@ -3,8 +3,8 @@
 //!
 //! The work is done in *rounds*. Each round takes these steps:
 //!
-//! 1. It lists the current chain. If an object is missing, for example because a bucket's lifecycle rule has removed it, the round ends,
-//!    and the shipper makes a new base.
+//! 1. It lists the current chain. If the store has entries of another history, the round ends, and the shipper begins a new timeline. If an
+//!    object is missing, for example because a bucket's lifecycle rule has removed it, the round ends, and the shipper makes a new base.
 //! 2. If the chain is *full*, that is, too long or too old, it begins a new chain by making a base.
 //! 3. It removes the segments that none of the newest bases needs.
 //! 4. It checks that a restore from the backup store would need no operator, and otherwise reports a warning.
@@ -22,12 +22,12 @@ use crate::runtime::environment;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::backoff::Backoff;
 
-/// A chain ends once its log is as large as both its base and [`CHAIN_BYTES_MIN`], or has [`CHAIN_SEGMENTS_MAX`] segments. That bounds the
-/// time of a restore.
+/// A chain is full once its log is as large as both its base and [`CHAIN_BYTES_MIN`], or has [`CHAIN_SEGMENTS_MAX`] segments. That bounds
+/// the time of a restore.
 const CHAIN_BYTES_MIN: u64 = 256 << 20;
 const CHAIN_SEGMENTS_MAX: u64 = 4096;
 
-/// A chain also ends at this age, so that even an idle cluster has a backup from the last day.
+/// A chain is also full at this age, so that even an idle cluster has a backup from the last day.
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(23 * 3600);
 
 /// A round is due whenever the log has grown by this fraction (1 / `ROUNDS_PER_CHAIN`) of a chain's limit in bytes or in segments, and
@@ -120,8 +120,8 @@ impl Shipper {
         if is_full(&chain) {
             let base = self.maker.back_up(BackupKind::Base).await?;
             if self.is_resumed() {
-                // Record the new chain's base and last segment, whose presence is checked regularly. Segments may have been uploaded while
-                // the base was made; the last one belongs to the new chain only if it ends after the base.
+                // Record the new chain's base and last segment, whose presence `watch_chain` checks regularly. Segments may have been
+                // uploaded while the base was made; the last one belongs to the new chain only if it ends after the base.
                 let is_ahead = self.cursor().is_some_and(|cursor| cursor.index > base.point().index);
                 let last = self.state().chain.as_ref().and_then(|ends| ends.last.clone()).filter(|_| is_ahead);
                 self.set_chain(base.name, last);
@@ -133,10 +133,11 @@ impl Shipper {
         let stop = self.maker.stop.clone();
         let member = self.member.clone();
         let finish = move || {
-            // Remove the expired segments, which none of the newest bases needs, newest first. A base whose encryption key is missing is
-            // retained, and its log must be too. So if any backup is unreadable, try to decrypt each segment. Stop at the first one that no
-            // key fits (a `Format` error), or that cannot be tried because it is in the object store's archive tier. A damaged segment is
-            // removed.
+            // Remove the expired segments, which none of the newest bases needs, newest first.
+            //
+            // A base whose encryption key is missing is unreadable (it has no `lineage`), but is retained, and its log must be too. So if
+            // there is an unreadable backup, try to decrypt each segment before removing it. If no key fits (a `Format` error), or the
+            // segment is in the object store's archive tier and cannot be tried, keep it and all older ones. A damaged segment is removed.
             let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
             for segment in catalog.list_expired(&*store, timeline)?.iter().rev() {
                 if stop.is_cancelled() {

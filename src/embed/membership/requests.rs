@@ -282,8 +282,8 @@ pub(in crate::embed) async fn find_client(node: &NodeContext, port: u16, text: &
     eligible(node, &address, reply.map(|reply| reply.response).map_err(|status| status.message().to_owned()))
 }
 
-/// Returns the node that sent `answer`, if the node can be promoted. `answer` is its response to `Present`, the request for a node's
-/// identity and cluster.
+/// Returns the node that sent `answer`, if the node can be promoted. `answer` is its response to `NodeRequest::Present`, which asks for a
+/// node's identity and cluster. A node in a cluster answers with the response of the same name.
 pub(in crate::embed) fn eligible(node: &NodeContext, address: &str, answer: PeerAnswer) -> Result<NodeInfo> {
     let ours = node.known().ok_or(Error::Stopped)?.decision.cluster;
     let refuse = |reason, what: std::fmt::Arguments<'_>| Err(ineligible(reason, format!("the node at {address} {what}")));

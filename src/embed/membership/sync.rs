@@ -35,8 +35,8 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             return err;
         }
 
-        // Read the applied index first, so that the view's index is never newer than its member list. `members` is the membership in the
-        // form of etcd's API. `listed` is the internal form, which also leads to each member's node.
+        // Read the applied index first, so that the membership is at least as new as `applied`. `members` is the membership in the form of
+        // etcd's API. `listed` is the internal form, which also has the node ids of promoted members.
         let applied = server.applied();
         let members = client.last_members();
         let listed = server.member().membership.members().1;
@@ -46,8 +46,8 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             tracing::info!("this node votes now: its promotion to server is complete");
         }
 
-        // Update the view if the voters differ from it. Wait until this server has caught up with the view, because until then its
-        // membership may be the older of the two.
+        // Update the view, `known`, if the voters differ from it. Wait until this server has applied the view's log index, `as_of`, because
+        // until then its membership may be the older of the two.
         let servers = voting_servers(&known, &members, &listed);
         if !servers.is_empty() && applied >= known.as_of && addresses(&servers) != addresses(&known.servers) {
             // The driver accepts only a view with a higher index.
@@ -72,8 +72,8 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     }
 }
 
-/// The nodes of the voters, sorted. If a member has not published its client URL, the URL is taken from the servers or founders in `known`.
-/// A member without a client URL or a peer URL is left out.
+/// The nodes of the voters, sorted. If a member has not published its client URL, the URL is taken from the view `known`: from its servers,
+/// or else from its *founders*, the cluster's first servers. A member without a client URL or a peer URL is left out.
 fn voting_servers(known: &ClusterView, members: &[Member], listed: &BTreeMap<u64, MemberInfo>) -> Vec<NodeInfo> {
     let nodes = nodes_of(&known.decision, listed);
     let founder = |id: u64| known.decision.founders.iter().find(|founder| founder_id(&known.decision, founder) == Some(id));

@@ -25,7 +25,7 @@ use crate::util::sync::lock;
 /// The delay before retrying a refused login. It is long because checking a password costs etcd about 100 ms.
 const LOGIN_PAUSE: Duration = Duration::from_secs(5);
 
-/// How long a server took to answer a linearizable read, and its alarms if they were asked for.
+/// How long a server took to answer a linearizable read, and its alarms if they were asked for and could be read.
 pub(super) type ReadAnswer = (Duration, Option<Vec<AlarmMember>>);
 
 /// Why a server did not answer.
@@ -116,7 +116,8 @@ impl ServerProbe {
     }
 
     /// Tries a linearizable read, and a serializable one concurrently. Returns the outcome of the linearizable read, and whether the
-    /// serializable read succeeded. A denial counts as a success only for the linearizable read.
+    /// serializable read succeeded. If permission is denied or the token is invalid, the server has still answered, so the outcome is `Ok`;
+    /// the serializable read then counts as failed.
     pub async fn probe(&self, with_alarms: bool, until: Instant) -> (Result<ReadAnswer, ProbeFailure>, bool) {
         let client = match self.client(until).await {
             Ok(client) => client,

@@ -65,7 +65,8 @@ pub(crate) struct KvHash {
     pub hash: u32,
     /// The newest revision at the time of the request.
     pub revision: i64,
-    /// The revision of the last compaction. At or below it, the hash skips superseded records.
+    /// The revision of the last compaction or, in a cached hash, of the one before the compaction that cached it. At or below it, the hash
+    /// skips superseded records.
     pub compacted: i64,
     /// The revision up to which the history was hashed.
     pub hashed: i64,
@@ -74,11 +75,11 @@ pub(crate) struct KvHash {
 /// Which records at or below the compaction the hash includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keep {
-    /// The last record of each key up to the hashed revision, unless it is a tombstone.
+    /// The last record of each key up to the hashed revision, unless it is a tombstone. Used for a hash on request.
     Live,
-    /// Like `Live`, plus tombstones at the hashed revision itself.
+    /// Like `Live`, plus tombstones at the hashed revision itself. Used for the hash that a compaction caches.
     LiveAndJustDeleted,
-    /// All records that remain after the compaction. Used if no key is live at the hashed revision, as in etcd.
+    /// All records that remain after the compaction. Used instead of `Live` if no key is live at the hashed revision, as in etcd.
     AllRemaining,
 }
 

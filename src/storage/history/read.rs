@@ -5,8 +5,8 @@
 //! - The in-memory *tail* holds new records.
 //! - *Blocks* on the backend hold older records. The *block map* indexes blocks by their first revision, called `first` below, and caches
 //!   them.
-//! - A *large* record does not fit in a block, and is stored in separate *chunks*.
-//! - A record is *dead* once a compaction has removed it.
+//! - A *large* record does not fit in a block, and is stored in separate *chunks* of about 16 KiB.
+//! - A record is *dead* once a compaction has removed it. That mark, too, is first kept in the tail, and later in the block map.
 //! - The in-memory *unsynced batches* hold each new block until it is synced. A block enters the map before it reaches the backend.
 //!
 //! A reader checks the tail first, then the block map, and only then the backend and the unsynced batches. Blocks that are likely to be
@@ -91,8 +91,8 @@ impl History {
         if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev) }
     }
 
-    /// Up to `max` live records of `[from, to)` that are not in a block yet, ascending. All records of an uncommitted entry are found this
-    /// way, because they stay in the tail at least until the entry is committed.
+    /// Up to `max` live records of `[from, to)` that are not in a block yet, ascending. This finds all records of the log entry that is
+    /// being applied, because they stay in the tail at least until that entry is fully applied.
     pub(crate) fn unwritten(&self, from: Revision, to: Revision, max: usize) -> Vec<(Revision, Record)> {
         lock(&self.tail).range(from, to, max)
     }
@@ -462,8 +462,8 @@ impl Reader<'_> {
     /// In a sequential read, caches the block of a revision and some of the following blocks.
     fn read_ahead(&mut self, rev: Revision) -> Result<()> {
         let Some(first) = read(&self.history.map).find(rev).map(|(first, _)| first) else { return Ok(()) };
-        // The read is sequential if it needs the block that follows the last run. Otherwise the run is one block, and `get` reads it
-        // afterwards.
+        // The read is sequential if it needs the block that follows the last run. Otherwise the run is one block, and is left to
+        // `History::get`.
         let run = match self.next {
             Some((next, run)) if next == first => (2 * run).min(RUN_BLOCKS),
             _ => 1,
@@ -512,8 +512,8 @@ impl LazyRecord<'_> {
         self.stored.size() as u64
     }
 
-    /// Returns the beginning of the record: a small record in full, or at most 16 KiB (one read) of a large record. Returns `None` if the
-    /// record has meanwhile been marked dead.
+    /// Returns the beginning of the record: a small record in full, or the first chunk (one read) of a large record, or all of it if that
+    /// read races with a sync. Returns `None` if the record has meanwhile been marked dead.
     ///
     /// # Errors
     /// As [`History::get`].

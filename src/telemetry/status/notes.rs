@@ -70,7 +70,7 @@ pub(crate) enum NodeWarning {
     RestoreAbandoned(String),
     /// The data directory was used with the other `KV_BACKEND`.
     BackendSwitched(String),
-    /// The server of a supervised node has failed, and the node keeps running without it.
+    /// The server of a node that was started by `Node::supervise` has failed, and the node keeps running without it.
     ServerFailed(String),
     /// A client's disk is full.
     DiskFull(String),
@@ -81,7 +81,7 @@ pub(crate) enum NodeWarning {
     MemoryPressure(String),
     MirrorFailed(String),
     MirrorStale(String),
-    /// A setting is still interpreted as an earlier release did, which differs from its current meaning.
+    /// A setting still has the meaning that an earlier release gave it, instead of its current meaning.
     SettingMisread(String),
     /// The cluster started empty, and its backup store has the backups of an earlier one.
     StrandedBackups(String),

@@ -1,5 +1,6 @@
 //! The [`EventQueue`] between the hub, which publishes commits, and one session, which serves the watches of a client stream. The hub
-//! pushes events, and the session pops them. The queue holds one [`WatchQueue`] per watch of the session.
+//! pushes events, and the session pops them. The queue holds one [`WatchQueue`] per watch of the session. A [`Batch`] is a watch's events
+//! of one revision.
 //!
 //! If the queue has no room for a watch's events, the watch falls *behind*: its queued events are dropped, and it gets no further ones. The
 //! session reads them from the history instead, until the watch has caught up and is *synced* again.
@@ -142,8 +143,8 @@ impl SessionQueueState {
 pub(super) struct WatchQueue {
     /// The first watched key, for `quorate top`.
     pub key: Bytes,
-    /// The lowest revision whose events are queued: the start revision, or the revision at which the watch was last synced. Unlike the
-    /// revision in `behind`, it does not advance as events are delivered.
+    /// Events below this revision are not queued. It is the start revision, or the watch's next revision when it last became synced. Unlike
+    /// the revision in `behind`, it does not advance as events are delivered.
     pub next: i64,
     pub waiting: Vec<Arc<Batch>>,
     /// The watch's last ticket in [`ReadyWatches`], or 0. Tickets are never reused.

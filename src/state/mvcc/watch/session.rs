@@ -116,7 +116,7 @@ pub(crate) struct Session {
     copies_events: bool,
     /// Set once there was no memory for a new watch. The next poll fails the stream with this error.
     refusal: Option<Error>,
-    /// The wait for the memory of the next step, which is expected to need as much as the last. The lock only keeps the session `Sync`.
+    /// The wait for the memory of the next step, or of a step that is repeated. The lock only keeps the session `Sync`.
     admission: Option<Mutex<BoxFuture<'static, Result<Ticket>>>>,
     /// The memory of the last step's result; 0 if that step reached the newest revision.
     step_bytes: usize,
@@ -328,9 +328,9 @@ impl Session {
 
         match self.add(request, charge) {
             Ok((watch_id, revision)) => {
-                // A pending progress response is sent after this confirmation, and then also applies to the new watch. Its revision must
-                // not precede that watch's start. So if one is pending, raise it to the current revision, or drop it if the watch starts
-                // later than the next revision.
+                // A pending progress response is sent after this confirmation, and then also applies to the new watch. A client resumes a
+                // watch right after the progress revision, which must not take it back before the watch's start. So raise a pending
+                // response to the current revision, or drop it if the watch starts later than the next revision.
                 self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
                 self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
                 self.queue.waker.wake();
@@ -445,7 +445,8 @@ impl Session {
         true
     }
 
-    /// Cancels a watch whose next revision was compacted. `next` is 0 if a test has rewound the watch.
+    /// Cancels a watch whose next revision was compacted. The response has a `cancel_reason` only if `next` is 0, which means that the test
+    /// server has forced the cancellation (`WatchHub::rewind_all`).
     fn end_compacted(&mut self, id: i64, next: i64, compacted: i64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         watcher.compacted = true;
@@ -497,7 +498,8 @@ impl Session {
         self.queue.waker.wake();
     }
 
-    /// The next response.
+    /// The next response. Responses in `answers` come first. Then the events of synced watches take turns with catch-up steps. Progress
+    /// responses come last.
     ///
     /// # Errors
     /// Fails if the history cannot be read, or if there was no memory for a new watch. Either closes the stream.
@@ -575,8 +577,8 @@ impl Session {
         let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
         let mut bytes = 0;
         for batch in batches {
-            // `measure` returns the batch's encoded size with previous pairs. On a member, that reads the disk if a pair's size is not
-            // cached. On a mirror (a client's local copy of the keys), it reads only memory.
+            // `measure` returns the batch's encoded size with previous pairs. It may read the disk if a pair's size is not cached, except
+            // in a client's mirror, which is all in memory.
             bytes += batch.memory_bytes() + if wants_pairs { batch.measure(&self.store, &Allowance::default())? } else { 0 };
         }
         if bytes <= SMALL_BYTES {
