@@ -26,16 +26,16 @@
 //! # Invariants
 //! - A request value is limited to the base64 size of the largest message, and counts against the memory limits while it is received
 //!   ([`requests`]).
-//! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
-//!   blocking thread, so they do not delay other work.
+//! - Messages above [`CONVERT_INLINE_MAX`] are converted one at a time on a blocking thread, so they do not delay other work. Such a
+//!   response is not printed until the connection has room for it.
 //! - A call is cancelled when its client disconnects. Over HTTP/1, however, the end of the input may also mean that the client has only
 //!   closed its sending side. So the end of the input cancels only [open-ended](Route::is_open_ended) calls, such as a watch or a lock.
 //!   Other calls are still answered, unless the transport finds that the client has gone.
 //!
 //! # Caveats
-//! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the JSON is truncated and
-//!   followed by the error.
-//! - Over HTTP/1.1, each message of a stream is sent as one chunk. A chunk begins with its length, so the message's JSON is first
+//! - A *large* response, one of more than [`PIECE_BYTES`], is [printed](printer) as it arrives. If the call fails midway, the JSON is
+//!   truncated and followed by the error.
+//! - Over HTTP/1.1, each message of a stream is normally sent as one chunk. A chunk begins with its length, so the message's JSON is first
 //!   [collected](Framing) in memory. Streams that send the same JSON [share](pieces) one copy.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
@@ -118,7 +118,7 @@ pub(crate) struct Gateway {
     server: PipeServer,
     /// Maximum size of a request value, in bytes.
     limit: usize,
-    /// Limits concurrent conversions of large messages.
+    /// Limits concurrent conversions on blocking threads.
     permits: Arc<Semaphore>,
     unsent: UnsentPieces,
 }
@@ -243,7 +243,7 @@ struct Printing {
 impl Printing {
     /// Responds with the call's single message.
     async fn message(mut self) -> Result<Response<ResponseBody>, Status> {
-        // A large message is printed and sent piece by piece, as the messages of a stream are.
+        // A large message is printed in pieces, by the code that also prints streams.
         if self.call.peek_large().await?.is_some() {
             return self.respond().await;
         }
@@ -254,7 +254,7 @@ impl Printing {
         while call.next().await?.is_some() {}
         drop(call);
 
-        // Before printing a sizeable response, wait until the connection has room for it, and count its JSON until that is sent.
+        // Unless the response is printed inline, first wait until the connection has room for it, and count its JSON until that is sent.
         let mut held = None;
         if reply.message.len() > CONVERT_INLINE_MAX {
             usage.room(Payload::Response).await;

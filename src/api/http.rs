@@ -20,7 +20,8 @@
 //! - A member also answers before it serves clients, while it waits for its cluster or waits to convert etcd's data directory. The response
 //!   gives the reason.
 //! - `/readyz?redundant` also checks that a cluster of embedded nodes has all its servers.
-//! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
+//! - `/version` has one more field, `quorate`.
+//! - This module's paths also work over HTTP/2 without TLS.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -234,7 +235,8 @@ impl Http {
             return response;
         }
 
-        // Guard against DNS rebinding, and against requests from web pages that are not allowed.
+        // Guard against DNS rebinding. Only some ports (`Access::refuses_pages`) also refuse all requests from web pages that are not
+        // allowed. The others answer such a page, but omit the CORS header that would let it read the response.
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {
             let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
             return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
@@ -265,6 +267,7 @@ impl Http {
             Some(_) if origin.is_none() && request.headers().contains_key(ORIGIN) && request.headers().contains_key(UPGRADE) => {
                 refuse_page()
             }
+            // `upgrade` returns `None` unless the request opens a WebSocket.
             Some((gateway, path)) => match gateway::upgrade(gateway, &path, &mut request, usage) {
                 Some(response) => response,
                 None => {
@@ -434,8 +437,8 @@ pub(crate) async fn health_failure(checks: &dyn Checks, serializable: bool, excl
     let reason = |obstacle: Obstacle<'_>| match obstacle {
         Obstacle::Alarm(alarm) if excluded.contains(&alarm_name(alarm)) => None,
         Obstacle::Alarm(alarm) => Some(format!("ALARM {}", alarm_name(alarm))),
-        // Liveness probes set `serializable`, and a member that fails such a probe is restarted. Only alarms fail the probe, because a
-        // restart would not remove the other obstacles.
+        // Liveness probes set `serializable`, and a member that fails such a probe is restarted. So ignore all obstacles except alarms,
+        // because a restart would not remove them.
         _ if serializable => None,
         // An unfit member has a problem, such as a full or stalled disk, that keeps it from leading.
         Obstacle::Unfit(Problem::DiskFull) if excluded.contains("NOSPACE") => None,

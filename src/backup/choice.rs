@@ -57,8 +57,8 @@ pub(super) enum Refusal {
 pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal> {
     let end = latest_end(catalog)?;
 
-    // A log without a backup has no known ancestry, so `latest_end` has ignored it. Revisions rise across restores, so that log may be the
-    // latest if it has entries, and either its revision is higher than that of `end`, or there is no `end` because there are no backups.
+    // A log without a backup has no known ancestry, so `latest_end` has ignored it. But revisions rise across restores, so such a log may
+    // be the latest if it goes beyond the revision of `end`, or if there are no backups at all. An empty log does not count.
     for (timeline, log) in &catalog.logs {
         let (index, revision) = log.end();
         if index > 0 && catalog.backups_of(*timeline).is_empty() && end.is_none_or(|end| end.revision < revision) {
@@ -85,9 +85,9 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster, and that copy has run at none of `own_urls`.
 ///
-/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster does not count as a bystander if it has
-/// run on a machine that was still a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator
-/// has to choose between the copy and its original.
+/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy is no bystander if it has run on a machine that is
+/// missing from `own_urls`, and yet was a voter in the original's last backup. Such a copy may be a trial or a real restore, so the
+/// operator has to choose between the copy and its original.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
@@ -105,7 +105,7 @@ pub(super) fn without_bystanders(mut catalog: Catalog, own_urls: &[String]) -> C
 
 /// The end of the timeline that supersedes all others; `None` if there are no backups.
 fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
-    // `states()` has the backups and the ends of the logs.
+    // `states()` has the backups, and the end of each log that has a backup.
     match lineage::latest(&catalog.states()) {
         Ok(end) => Ok(Some(end.point())),
         Err(Doubt::Empty) => Ok(None),
@@ -117,8 +117,8 @@ fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
 /// The chain from a backup to the end of its timeline. Refuses a chain that ends earlier.
 pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, Refusal> {
     let chain = catalog.chain(base);
-    // The chain is complete if it reaches the end of its timeline. A backup without a timeline id is taken as it is: it has no log, and
-    // other such backups may stem from a different bootstrap, so their indexes prove no gap.
+    // The chain is complete if it reaches the end of its timeline. A backup without a timeline id, as from release 0.1.3, is taken as it
+    // is: it has no log, and other such backups may stem from a different bootstrap, so their indexes prove no gap.
     if base.timeline.is_none() || chain.end.index >= catalog.end(chain.end.key()).index {
         return Ok(chain);
     }
@@ -193,8 +193,8 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
     Some(before.unwrap_or_else(|| catalog.chain(exact)))
 }
 
-/// Checks, for the health of a running cluster, that its store could be restored. `ends` is the result of [`Catalog::read_ends`]. Returns
-/// the catalog, now with the chains that a restore would choose from, and a warning if there is a problem.
+/// Checks, for the health of a running cluster, that its store could be restored. `ends` lists the backups and only the end of each log
+/// ([`Catalog::read_ends`]). Returns that catalog with the segments that a restore would need, and a warning if there is a problem.
 pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<(Catalog, Option<String>), Error> {
     let read = |mut catalog: Catalog| {
         catalog.list_open_chains(store)?;

@@ -54,12 +54,12 @@ impl OfflineState {
         let backend: Arc<dyn Backend> = Arc::new(Sled::open(path)?);
         let clock: Clock = Arc::new(|| Duration::ZERO);
         let machine = load_state_machine(&Config::default(), backend.clone(), &UNCACHED, &clock, &Arc::default())?;
-        // Loading has verified the state, so the backend may drop the safety copy that it makes of files that may be damaged.
+        // The backend copies possibly damaged files before it opens them. Loading has verified the state, so that copy can be deleted.
         backend.accept()?;
         Ok(OfflineState { machine, path: path.to_owned() })
     }
 
-    /// Opens a copy of a state, because sled writes to the files that it opens. Errors refer to the original files.
+    /// Copies `state` to `copy` and opens that, because sled writes to the files that it opens. Errors name the original files.
     ///
     /// # Errors
     /// As [`open`](Self::open).

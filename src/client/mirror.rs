@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The *follower* is the task that updates the mirror. Reads go to the mirror's *source*, which is normally a *copy*: a `Replica` of the
-//! keys in memory. While the client uses a member in this process, the source is that member's store instead. The keys are then copied only
-//! when the member stops, which is called the [handover]. Unless it is called a member's or a copy's, *the store* is the cluster.
+//! keys in memory. While the client uses a member in this process, the source is that member's store instead. When that member stops, its
+//! keys are copied, and reads switch to the copy: this is the [handover]. On its own, *the store* means the cluster.
 //!
 //! The mirror is *confirmed* as of some time once it is known to contain every write that was acknowledged before that time. Its *public*
 //! revision is the newest one that a proxy may [show to any caller](access), even one that has not logged in.
@@ -197,8 +197,9 @@ impl Client {
         let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, checks_access)?;
         self.linearizable(async {
             mirror.start();
-            // Wait until the mirror is readable, and its first confirmation has succeeded or failed. A failure is acceptable, because a
-            // member without a quorum is readable, but cannot be confirmed.
+            // Wait until the mirror is readable, and its first confirmation has succeeded or failed. A failed confirmation is acceptable,
+            // because a member without a quorum is readable but cannot be confirmed. So an error fails this wait only while the mirror is
+            // unreadable.
             let has_tried = || mirror.shared.confirmed().is_some() || mirror.shared.error().is_some();
             mirror.until(|| mirror.revision().is_ok() && has_tried(), FailOn::AnyError).await
         })
@@ -332,7 +333,7 @@ impl Mirror {
         self.shared.host_changes.subscribe()
     }
 
-    /// Waits for a condition, which is checked after each update of the mirror.
+    /// Waits for a condition, which is checked after each update of the mirror. Until it holds, the errors in `fail_on` end the wait.
     async fn until(&self, is_done: impl Fn() -> bool, fail_on: FailOn) -> Result<()> {
         if is_done() {
             return Ok(());

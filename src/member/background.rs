@@ -1,15 +1,15 @@
 //! The background writer: one thread that writes applied state to the storage and frees space there.
 //!
-//! Clients do not wait for this thread. Applied state is held in memory, in the *tail*, and the entries that produced it are in the Raft
-//! log on disk. The thread's [loop](worker) writes the state to the storage, and syncs it so that the log can be purged up to the synced
-//! entry. It also runs compactions and frees their space. One iteration of the loop is a *turn*.
+//! A write is acknowledged before this thread stores it. Applied state is held in memory, in the *tail*, and the entries that produced it
+//! are in the Raft log on disk. The thread's [loop](worker) writes the state to the storage, and syncs it so that the log can be purged up
+//! to the synced entry. It also runs compactions and frees their space. One iteration of the loop is a *turn*.
 //!
 //! ```text
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
 //! ```
 //!
 //! While clients write, the thread is [throttled](crate::runtime::throttle): it runs only for a share of the time. As its pending work (its
-//! *debt*) grows, the [controller] raises that share, and then slows the writers, so that freeing keeps pace with writing.
+//! *debt*) grows, the [controller] raises that share, and then delays clients' writes, so that freeing keeps pace with writing.
 //!
 //! The storage keeps a *reserve* of allocated disk space. It releases that space when the disk is full, because deletes and compactions
 //! need room before they free any.
@@ -187,8 +187,8 @@ impl BackgroundWriter {
         lock(&self.shared.requests).log_bytes = Some(bytes);
     }
 
-    /// Admits a write of `bytes` to the log, or returns as `Err` how long the write has to wait at the present rate. With `is_following`,
-    /// the member is paced as a follower, which tolerates twice as many unwritten bytes as a leader.
+    /// Admits a write of `bytes` to the log. `Err` is the expected wait at the present rate; the caller must pause and ask again. With
+    /// `is_following`, the member is paced as a follower, which tolerates twice as many unwritten bytes as a leader.
     pub fn admit(&self, bytes: u64, is_following: bool) -> Result<(), Duration> {
         if self.shared.current.get().history().appended_bytes() >= self.shared.appended_max.load(Ordering::Relaxed) {
             self.shared.is_room_used_up.store(true, Ordering::Relaxed);

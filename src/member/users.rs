@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Authenticate {alice, …}   the password is verified here; the login goes through the log, so every member learns the token
-//! Put, token of alice       -> Caller {alice, revision 7}: permissions are checked when the put is applied
+//! Put, token of alice       -> Caller {alice, auth revision 7}: permissions are checked when the put is applied
 //! ```
 //!
 //! # Invariants
@@ -133,8 +133,8 @@ impl Users {
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {
             return Err(Error::Stopped);
         }
-        // A login is applied before its token is issued, so a token that is still unknown is forged or predates a restore. As in etcd, an
-        // invalid caller gets an error only if its request needs credentials.
+        // A login is applied before its token is issued, so a token that is still unknown is no longer valid, is forged, or predates a
+        // restore. As in etcd, an invalid caller gets an error only if its request needs credentials.
         Ok(self.identify(token, certificate, true).unwrap_or_else(|_| Caller::invalid()))
     }
 
@@ -228,7 +228,7 @@ impl Users {
     /// # Errors
     /// Returns the error of `check`.
     pub async fn check(&self, check: impl Fn(&AuthStore) -> Result<(), ApplyError>) -> Result<()> {
-        // Keep this call out of the `if` condition, so that its locks are released before the barrier.
+        // Keep this call out of the `if` condition, so that its locks are released before `get` waits for the log.
         let local_result = check(&read(&self.ctx.machine.auth));
         if local_result.is_ok() { Ok(()) } else { self.get(check).await }
     }
@@ -262,7 +262,7 @@ impl Users {
             Change::UserChangePassword(request) => {
                 let password = std::mem::take(&mut request.password);
                 request.hashed_password = if password.is_empty() {
-                    // Without a password, the request carries its hash in base64.
+                    // A request without a plaintext password carries the hash instead, in base64.
                     let hash = BASE64_STANDARD.decode(&request.hashed_password).ok().and_then(|hash| String::from_utf8(hash).ok());
                     // A malformed hash is ignored for a user that has no password. For any other existing user it fails with
                     // `NoPasswordUser`.

@@ -36,7 +36,7 @@ impl TestNodes {
     /// Starts `count` nodes, and returns once all of them accept writes.
     ///
     /// # Errors
-    /// `Config` if `count` is 0; the errors of [`Node::supervise`].
+    /// `Config` if `count` is 0; `Io`; the errors of [`restore_quorum`](Self::restore_quorum).
     pub async fn start(count: usize) -> Result<TestNodes> {
         TestNodes::start_with(count, |_, _| ()).await
     }
@@ -105,19 +105,19 @@ impl TestNodes {
         self.restore_quorum().await
     }
 
-    /// Stops a node, and keeps its data. If the remaining servers are a majority, waits until they have a leader.
+    /// Stops a node, and keeps its data. If the remaining servers are a majority, waits until they have a leader and have caught up.
     ///
     /// # Errors
-    /// `Config` if there is no such node.
+    /// `Config` if there is no such node; `Unavailable` if the wait times out.
     pub async fn stop_node(&mut self, number: usize) -> Result<()> {
         self.slot(number)?.stop().await;
         self.settle().await
     }
 
-    /// Starts a stopped node. If a majority of the servers is running, waits until they have caught up.
+    /// Starts a stopped node. If a majority of the servers is running, waits until they have a leader and have caught up.
     ///
     /// # Errors
-    /// `Config` if there is no such node; the errors of [`Node::supervise`].
+    /// `Config` if there is no such node; the errors of [`Node::supervise`]; `Unavailable` if the wait times out.
     pub async fn start_node(&mut self, number: usize) -> Result<()> {
         self.slot(number)?.start().await?;
         self.settle().await

@@ -59,7 +59,8 @@ impl CallStats {
         self.is_sampling() || in_flight.elapsed() > self.slow
     }
 
-    /// Called when the handler returns, so the time that the client takes to read the response is excluded.
+    /// Samples a unary call, and logs it if it was slow. Called when the handler returns, so the call's duration excludes the time that the
+    /// client takes to read the response.
     pub fn report_unary(&self, call: &ServerCall, in_flight: &InFlight, outcome: Result<ResponseStats, &Failure>) {
         let took = in_flight.elapsed();
         let (outcome, response) = match outcome {

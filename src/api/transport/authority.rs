@@ -5,9 +5,9 @@
 //! [`AuthorityFilter`] replaces every such authority on that connection before h2 reads it. Other connections bypass the filter after their
 //! first request.
 //!
-//! The replacement is a string of `0` characters of the same length. HPACK, HTTP/2's header compression, keeps a table of recent fields on
-//! each side. Because the length is unchanged, the two tables keep the same size. A later reference to the entry yields the replacement, so
-//! the filter needs no table of its own.
+//! The replacement is a string of `0` characters with the same decoded length. HPACK, HTTP/2's header compression, keeps a table of recent
+//! fields on each side. An entry's size depends on that length, so the two tables keep the same size. A later reference to the entry yields
+//! the replacement, so the filter needs no table of its own.
 //!
 //! # Invariants
 //! - At most one incomplete frame is held back. Anything malformed is passed on unchanged, for h2 to reject.
@@ -93,9 +93,9 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     // Skip fields up to the authority. `at` is the position in the frame of the authority's value, which begins with its length. `value` is
     // the result of `string`: the Huffman flag, and the bytes.
     let (at, value) = loop {
-        // The leading zero bits give the kind of entry (RFC 7541, section 6). In the order of the arms: a reference to the table, a literal
-        // that is added to the table, a table size update, and a literal that is not added. Only literals yield a `name_index`, which is 0
-        // if the name follows as a string.
+        // The number of leading zero bits gives the kind of entry (RFC 7541, section 6). In the order of the arms: a reference to the
+        // table, a literal that is added to the table, a table size update, and a literal that is not added. Only literals yield a
+        // `name_index`, which is 0 if the name follows as a string.
         let name_index = match fields.first()?.leading_zeros() {
             0 => integer(&mut fields, 7).map(|_| None)?,
             1 => Some(integer(&mut fields, 6)?),
@@ -129,7 +129,7 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
         *zeros.last_mut()? |= (1 << unused_bits) - 1;
     }
 
-    // Splice the new value in, and correct the length in the frame's head.
+    // Splice the new value in. Its encoded length may differ from the old one, so correct the length in the frame's head.
     let mut replaced = frame.get(..at)?.to_vec();
     put_length(&mut replaced, if is_huffman { HUFFMAN } else { 0 }, zeros.len());
     replaced.extend(zeros);

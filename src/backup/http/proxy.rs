@@ -30,7 +30,7 @@ pub(super) struct Proxies {
 }
 
 impl Proxies {
-    /// Uses the proxy at `url` for all hosts except `excludes`. Without a URL, it uses the environment variables.
+    /// Uses the proxy at `url` for all hosts except `excludes`. Without a URL, only the environment variables count.
     ///
     /// # Errors
     /// If `url` is not the URL of an HTTP proxy.
@@ -75,7 +75,7 @@ fn is_local(host: &str) -> bool {
     }
 }
 
-/// Connects to `proxy` if there is one, and otherwise to the host of `to`. For `https`, the proxy is asked for a tunnel to that host.
+/// Connects to `proxy` if there is one, and otherwise to the host of `to`. Only `https` uses a tunnel through the proxy.
 pub(super) async fn connect(to: &Uri, proxy: Option<&Intercept>, resolver: Resolver) -> Result<TcpStream, String> {
     let mut tcp = HttpConnector::new_with_resolver(resolver);
     tcp.enforce_http(false);

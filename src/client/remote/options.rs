@@ -124,7 +124,7 @@ pub struct RemoteOptions {
     /// Whether to accept servers whose certificates cannot be verified.
     pub(crate) skip_verify: bool,
     /// The ID of the expected cluster, if known. quorate members of any other cluster reject the calls. etcd does not, so the client also
-    /// checks the server's id: see `strangers`.
+    /// asks each server for its cluster ID: see the module `remote::strangers`.
     pub(crate) cluster: Option<u64>,
     /// An embedded node's epochs, which end when its store is replaced, as by a restore. The node passes them in, so that they outlive each
     /// of its remote clients.
@@ -133,8 +133,8 @@ pub struct RemoteOptions {
     pub(crate) memory: Option<std::sync::Arc<crate::budget::memory::ClientMemory>>,
     /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::net::tls::Connector>,
-    /// Whether to refuse a client certificate that has a common name, which a server would take as a user name. A renewed certificate is
-    /// checked too.
+    /// Whether this client's own certificate must have no common name, which a server would take as a user name. A certificate with one is
+    /// refused, also at a renewal.
     pub(crate) is_certificate_anonymous: bool,
     /// The interval between member list requests if `follow_members` is set.
     pub(crate) member_list_interval: Duration,

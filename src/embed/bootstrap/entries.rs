@@ -1,9 +1,9 @@
 //! Derives the *entries* of a bootstrap, the addresses of its Paxos acceptors, from `JOIN`, its [DNS records](super::records), and the DNS
 //! records that other nodes see. Pure logic.
 //!
-//! The list in `JOIN` applies as it is, unless it has a pool (a name for several machines) or is shorter than the planned number of
-//! servers. The list is then *open*: its entries are the records that this node sees, plus those that the nodes at these addresses report.
-//! See [`OpenList`].
+//! The list in `JOIN` applies as it is, unless it has a pool (a name for several machines), it is shorter than the planned number of
+//! servers, or another node reports records. The list is then *open*: its entries are the records that this node sees, plus those that the
+//! nodes at these addresses report. See [`OpenList`].
 //!
 //! A machine may have several records, while its node listens at only one of them. So each node also reports which records are its
 //! machine's *own*. Such a record is an *alias* as long as it has never answered, and the bootstrap needs no answer from it.
@@ -21,7 +21,7 @@ pub(crate) struct JoinEntries {
     is_auto: bool,
     /// A list that has been open stays open.
     is_open: bool,
-    /// The entries that have ever answered, each with the records in its last answer.
+    /// The entries that have answered at least once, each with its last reported records. One that leaves an open list is forgotten.
     answered: BTreeMap<String, SeenRecords>,
     /// The most recently computed entries of an open list.
     entries: Vec<String>,

@@ -10,7 +10,7 @@
 //! # Invariants
 //! - The files are checked before a handshake, at most once per [`CHECK_INTERVAL`], on a blocking thread. The handshake waits at most
 //!   [`CHECK_TIMEOUT`], so that a stalled disk or a busy thread pool does not lock clients out.
-//! - Files that do not match each other, for example while they are being replaced, are not used. They are retried at each check, and the
+//! - Invalid files, such as a new certificate whose key has not been replaced yet, are not used. They are retried at each check, and the
 //!   error is logged once.
 
 use std::fs::File;

@@ -3,7 +3,7 @@
 //! [`start`] estimates the cost of a Txn under the store's shared lock. The *inline limits* are the work that a Range may do on the calling
 //! thread. If the cost is within these limits, `start` evaluates the Txn without releasing the lock. It uses the same code that applies
 //! Txns from the log. If the cost is higher, `start` pins the revision against compaction, and returns a [`LongTxn`]. It does the same for
-//! any Txn while a long write is running.
+//! any Txn while a *long write*, one that is applied in steps, is running.
 //!
 //! Three limits apply to a long Txn:
 //! - The [`Allowance`] paces it. The first attempt has a small allowance. If that is not enough, the Txn waits for a *turn* among the long
@@ -99,8 +99,8 @@ impl LongTxn {
 
     /// Evaluates the Txn, which may take seconds. The Txn's own errors, such as a compacted revision, are returned inside [`Evaluated`].
     ///
-    /// `ticket` reserves the memory for the response as it grows. If that memory is denied, the ticket [is short](Ticket::is_short)
-    /// afterwards: the caller must discard the result, wait for the memory, and call this again.
+    /// `ticket` reserves the memory for the response as it grows. If that memory is denied, [`Ticket::is_short`] is true afterwards: the
+    /// caller must discard the result, wait for the memory, and call this again.
     ///
     /// # Errors
     /// Fails if `allowance` is canceled or used up. If it is used up, the caller must wait for a turn and call this again, which starts
@@ -167,7 +167,7 @@ impl LongTxn {
         Ok(TxnResponse { header, succeeded, responses })
     }
 
-    /// Whether a compare holds for every key of its range.
+    /// Whether a compare holds for every key of its range. An empty range is compared as one missing key.
     fn holds(&self, compare: &Compare, budget: &mut Budget, allowance: &Allowance) -> Result<bool> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         let mut from = Some(range.start().to_vec());
@@ -176,8 +176,8 @@ impl LongTxn {
             let keys;
             (keys, from) = self.step(&range, &key);
 
-            // `allowance` is charged for each full step of the index, and for each value that is read. `budget` is charged as in apply:
-            // each key costs 1, unless the compare is on a single key (it has no `span`).
+            // `allowance` is charged for each step except the last, and for each value that is read. `budget` is charged as in apply: each
+            // key costs 1, unless the compare is on a single key (it has no `span`).
             allowance.charge(WALK_WORK * usize::from(from.is_some()))?;
             for found in keys {
                 is_empty = false;

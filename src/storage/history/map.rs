@@ -1,20 +1,20 @@
 //! The index of all blocks, and the cache of blocks. A block holds consecutive records of the history. A record is *dead* once a compaction
 //! has removed it, but stays in its block until the block is rewritten.
 //!
-//! One ordered map serves both purposes: under one short read lock, a lookup finds the block's slot, which holds the block itself if it is
-//! cached. Eviction uses the second-chance algorithm. Cached blocks queue in a ring, and eviction looks at the block at the front. If that
-//! block has been used since its last turn at the front, it moves to the back. Otherwise it is evicted. Recording a use costs one relaxed
-//! store and does not reorder the ring.
+//! One ordered map serves both purposes: a lookup finds the block's slot, which holds the block itself if it is cached. So a reader needs
+//! `History`'s lock on the map only once, and briefly. Eviction uses the second-chance algorithm. Cached blocks queue in a ring, and
+//! eviction looks at the block at the front. If that block has been used since its last turn at the front, it moves to the back. Otherwise
+//! it is evicted. Recording a use costs one relaxed store and does not reorder the ring.
 //!
-//! The cache grows on demand. Blocks that are written, or loaded at startup, fill it only up to its current limit, and each block that a
-//! reader had to fetch raises that limit. Data that is never read is thus left to the kernel's page cache.
+//! The cache grows on demand. Only a block that a reader had to fetch can raise its `limit`; blocks that are written, or loaded at startup,
+//! evict others instead. Data that is never read is thus left to the kernel's page cache.
 //!
 //! # Invariants
 //! - Blocks do not overlap: every record of a block lies below the next block's first revision.
 //! - `cached_bytes` is the total size of the cached blocks. It exceeds `limit` only if a single block is cached.
 //! - `limit` never shrinks, and is at most `capacity`.
-//! - Each cached block is in the ring once. The ring may also hold stale entries of removed blocks; these are skipped, and dropped when
-//!   they make up more than half of the ring.
+//! - Each cached block is in the ring once. The ring may also hold stale entries of removed blocks; these are skipped, and dropped once
+//!   they clearly outnumber the cached blocks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -159,7 +159,8 @@ impl BlockMap {
     }
 
     /// The next block for a scan of `[from, to)`: the block that may hold `from`, or else the first later one that begins below `to`.
-    /// `visited` is the first revision and the id of the block that the scan has just finished, which is skipped.
+    /// `visited` is the first revision and the id of the block that the scan has just finished, which is skipped unless it has been
+    /// replaced.
     pub fn next(&self, from: Revision, to: Revision, visited: Option<(Revision, u64)>) -> Option<(Revision, &BlockSlot)> {
         let around = self.find(from).filter(|(first, slot)| visited != Some((*first, slot.meta.id)));
         around.or_else(|| {

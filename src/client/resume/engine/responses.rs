@@ -133,7 +133,7 @@ impl Engine {
         // Whether the compaction has removed only replayed revisions, and none that the caller still needs.
         let lacks_only_replay =
             matches!(&watch.state, State::Open(open) if open.first_sent < compacted && compacted <= watch.cursor.next());
-        // A compaction with a `cancel_reason` always ends the watch. Only quorate's server for tests sends one.
+        // A compaction with a `cancel_reason` always ends the watch. Only quorate's test server sends one.
         let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
         if may_resume {
@@ -141,8 +141,8 @@ impl Engine {
             // `stream.compacted` limits the replays of all watches of this stream.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
-            // A proxy reports a restore as a compaction too. So `admit` first queues the watch for a history check, which looks for the
-            // last writes that the watch has seen.
+            // quorate's proxy reports a restore as a compaction too. So `admit` first queues the watch for a history check, which looks for
+            // the last writes that the watch has seen.
             self.stream.admit(id, &watch.cursor);
             self.close(id, State::Waiting);
         } else if compacted > 0 {
@@ -179,7 +179,7 @@ impl Engine {
             let is_wanted = watch.wants_progress.take().is_some();
             let is_delivered = is_wanted || watch.cursor.request.progress_notify;
             watch.advance(Progress { revision, is_synced: true, is_delivered });
-            // A proxy may answer a progress request for each watch separately, so this response also counts as the request's answer.
+            // quorate's proxy may answer a progress request for each watch separately, so this response counts as that answer too.
             if self.stream.wanting.remove(&id) {
                 self.stream.progress.finish_request();
             }
@@ -224,7 +224,7 @@ impl Engine {
                     return Reaction::Continue;
                 }
 
-                // The new events do not count, so that one large message does not pause a caller that keeps up.
+                // Only earlier events count towards this limit, so that one large message does not pause a caller that keeps up.
                 let is_full = unread > INBOX_BYTES_MAX;
 
                 let message = WatchMessage::Events(events);
