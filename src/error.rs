@@ -73,7 +73,8 @@ pub enum Error {
     /// in flight fails with [`OutcomeUnknown`](Self::OutcomeUnknown).
     Stopped,
 
-    /// The member stopped because it could no longer guarantee correctness; the text says what failed.
+    /// The member stopped because it could no longer guarantee correctness, or an operation failed for a reason that no other variant
+    /// covers. The text says what failed.
     Failed(String),
 
     /// The member was removed from its cluster. It cannot rejoin with its data directory.
@@ -566,7 +567,7 @@ apply_errors! {
     ResponseTooLarge = RESOURCE_EXHAUSTED, "etcdserver: response is too large";
     /// An RPC that is not implemented.
     Unimplemented = UNIMPLEMENTED, "etcdserver: not implemented";
-    /// A fault without a code of its own.
+    /// Another member has refused the request with an error that this release does not know.
     Internal = UNKNOWN, "etcdserver: internal error";
 }
 

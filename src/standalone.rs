@@ -100,7 +100,8 @@ impl Standalone {
         // the member's own subdirectories. `fixtures` holds the generated certificates.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
-        // `add(marker, dir)` registers `dir`, unless root owns either path. If root owns `marker`, the member usually runs as root.
+        // `add(marker, dir)` skips `dir` if root owns either path. `marker` is a path that the member creates, so if root owns it, root is
+        // the member's usual user.
         keeper.add(&member, &member);
         keeper.add(&member, &certificates);
         if let Some(log) = &config.wal_dir {

@@ -29,7 +29,8 @@ use crate::util::sync::lock;
 
 mod admission;
 
-/// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/founding.proto`.
+/// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/founding.proto`. The second argument is
+/// the node that the caller's TLS certificate identifies, if any.
 pub(crate) type BootstrapHandler =
     Arc<dyn Fn(Envelope, Option<NodeIdentity>) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
 

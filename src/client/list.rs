@@ -318,6 +318,7 @@ impl ListWatchState {
             match watcher.next().await? {
                 Some(WatchMessage::Events(events)) => return Ok(ListUpdate::Events(events)),
                 Some(WatchMessage::Progress { revision }) => return Ok(ListUpdate::Progress { revision }),
+                // List the keys again. `None` means that the watch has ended with an error, which the previous call has returned.
                 Some(WatchMessage::Compacted { .. }) | None => self.watcher = None,
             }
         }

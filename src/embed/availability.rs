@@ -15,10 +15,9 @@
 //!
 //! - A definite refusal causes `ReadOnly` at once, from any state.
 //! - A change of leader takes less than [`OUTAGE_TIMEOUT`], so it causes `Degraded` but never `ReadOnly`.
-//! - A flapping network leaves the state unchanged: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
+//! - A flapping network keeps the state at `Degraded`: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
 //!   `ReadWrite`.
-//! - Time without probes, as while the process is paused, does not count as an outage. So one bad probe after a pause causes only
-//!   `Degraded`.
+//! - A pause of the process counts as at most a second of an outage. So one bad probe after a pause causes only `Degraded`.
 //! - Latency below the probe's timeout changes nothing; slow servers are logged.
 
 use std::time::{Duration, SystemTime};
@@ -57,9 +56,10 @@ pub enum Access {
     ReadWrite,
     /// A probe failed recently. Requests may take longer, or fail and succeed on retry.
     Degraded,
-    /// Writes through [`Node::client`](super::Node::client) fail immediately, either with [`Unavailable`](crate::ErrorKind::Unavailable) if
-    /// no quorum responds, in which case nothing was done, or with the servers' own error. Without a quorum linearizable reads fail
-    /// immediately too. The [mirror](super::Node::mirror) can be read, and other serializable reads work if [`Availability::kv`] is true.
+    /// Writes are not expected to succeed. If no quorum responds, writes through [`Node::client`](super::Node::client) fail immediately
+    /// with [`Unavailable`](crate::ErrorKind::Unavailable), and nothing is done; so do linearizable reads. Otherwise writes are still sent,
+    /// and the servers may refuse them with their own error. The [mirror](super::Node::mirror) can be read, and other serializable reads
+    /// work if [`Availability::kv`] is true.
     ReadOnly,
 }
 
@@ -245,7 +245,7 @@ impl Tracker {
         self.check_outage();
     }
 
-    /// Advances the time without a probe.
+    /// Advances the time while a probe is still in flight.
     pub fn passed(&mut self, now: Duration) {
         self.advance(now);
         self.check_outage();

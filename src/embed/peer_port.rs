@@ -8,6 +8,7 @@
 //! - *Seal*: an HMAC that proves knowledge of the token. If the nodes share a token, every message has a seal.
 //! - *Record*: the CAs, removed nodes and other cluster facts that each node stores outside the Raft log.
 //! - *Extension*: a message's optional fields, including the sender's *report* on its own state.
+//! - *Ticket*: a single-use value that an operator fetches, and sends back with an order or a command, to prevent replays.
 //!
 //! # Invariants
 //! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id that
@@ -61,7 +62,7 @@ fn check_sender(identity: &NodeIdentity, request: &NodeRequest, extension: &Exte
     }
 }
 
-/// Refuses the requests of a removed node, except for its polls, whose responses tell it of its removal.
+/// Refuses the requests of a removed node, except for polls that carry no command. Their responses tell it of its removal.
 fn check_not_removed(node: &NodeContext, sender: NodeId, request: &NodeRequest, extension: &Extension) -> Result<(), Status> {
     let is_poll = matches!(request, NodeRequest::Present { from: Some(_) }) && extension.command.is_none();
     if !is_poll && node.is_removed(sender) {
@@ -111,8 +112,7 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
         request => node.driver.request(request).await?,
     };
 
-    // A ticket is a single-use value that an operator must fetch, and send back with an order or a command, so that the request cannot be
-    // replayed. The driver does not know the current ticket, so it is filled in here.
+    // The driver does not know the current ticket, so it is filled in here.
     if let NodeResponse::Present { ticket, .. } = &mut response {
         *ticket = node.admin.ticket();
     }

@@ -251,7 +251,7 @@ impl Proposer {
             }
         };
 
-        // `otherwise` answers each caller for which the leader has sent no outcome.
+        // `otherwise` answers each caller that gets no outcome from `replies`.
         let (replies, otherwise) = match sent {
             // Report the outcomes only once this member has applied the batch, so that a client can read its own write here.
             Sent::Done(answer)
@@ -314,8 +314,9 @@ impl Proposer {
             };
 
             let mut outcome = Proposed { outcome: Some(reply) };
-            // The response must fit into one message, with an eighth to spare, so report an outcome that does not fit as unknown. That
-            // cannot happen if all stored values are within the request size limit.
+            // The response must fit into one message, with an eighth to spare, so report an outcome that does not fit as unknown. The
+            // sender sizes its batches by their responses, and claims large ones, so this happens only if a stored value exceeds the
+            // request size limit.
             if bytes + outcome.encoded_len() > MESSAGE_BYTES_MAX - MESSAGE_BYTES_MAX / 8 {
                 outcome.outcome = Some(Reply::Unknown(Nothing {}));
             }

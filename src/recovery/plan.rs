@@ -130,7 +130,8 @@ impl Candidate {
 
     /// Whether this copy may take the place of `other` without an operator's choice, so that `other` does not form a side of its own.
     ///
-    /// In general it may if it has all writes of `other`. The early returns are the cases in which that is not enough.
+    /// In general it may if it has all writes of `other`, or if an operator has accepted the loss of the rest. Each `return false` is a
+    /// case in which that is not enough.
     fn covers(&self, other: &Candidate) -> bool {
         let own = &self.log_summary;
         let theirs = &other.log_summary;
@@ -153,8 +154,8 @@ impl Candidate {
         }
 
         // A *successor* is a cluster that claims the place of another, its predecessor. One that exists only in the backup store may come
-        // from a trial restore. It does not replace a predecessor that still has a quorum, or whose own backups the store still lists as
-        // current.
+        // from a trial restore. It does not replace a predecessor that still has a quorum, or that is itself offered as a backup: the store
+        // offers only timelines that are still open.
         let is_successor = rule::succeeds(own, theirs);
         let is_successor_in_store = is_successor && self.source.kind() == Kind::Backup;
         let other_has_gone_on = other.has_quorum || other.source.kind() == Kind::Backup;

@@ -9,9 +9,9 @@
 //!
 //! # Invariants
 //! - A subscriber sees the source's values in order, after a short delay; some may be skipped. The receivers close with the source.
-//! - The first [`OWN_CHANNELS_MAX`] subscribers each get a channel of their own, which starts with the current value. If such a subscriber
-//!   keeps a `Ref`, it delays only its own receiver and that receiver's clones. Further subscribers share one channel, and so can delay
-//!   each other.
+//! - Up to [`OWN_CHANNELS_MAX`] subscribers at a time each get a channel of their own, which starts with the current value. If such a
+//!   subscriber keeps a `Ref`, it delays only its own receiver and that receiver's clones. Further subscribers share one channel, and so
+//!   can delay each other.
 //! - A subscriber has a thread only while its value changes, or while it keeps a `Ref` across a change.
 
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
@@ -39,7 +39,7 @@ type Delivery<T> = (T, oneshot::Sender<()>);
 pub(crate) struct Relay<T> {
     source: watch::Receiver<T>,
     runtime: Handle,
-    /// Weak, so that the channels close with the source, or with the runtime.
+    /// Weak, because each sender belongs to its [`forward`] task. So a channel closes when that task ends, with the source or the runtime.
     own_channels: Mutex<Vec<Weak<watch::Sender<T>>>>,
     shared_channel: OnceLock<watch::Receiver<T>>,
 }

@@ -78,6 +78,7 @@ impl MemberStatus {
             return std::future::pending().await;
         }
 
+        // The certificates with which this member dials its peers count only while some peer URL uses TLS.
         let is_tls = |url: &String| url.parse::<Url>().is_ok_and(|url| url.is_tls());
         let has_tls_peers = || self.api.members().iter().flat_map(|member| &member.peer_urls).any(is_tls);
         tls.follow_expiry(has_tls_peers, |expiries| self.metrics.counters.node.set_expiries(move || expiries.clone())).await

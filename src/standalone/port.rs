@@ -239,9 +239,9 @@ impl Port {
             // would not have called. Two more conditions must both hold:
             //
             // 1. The caller is not a *stranger*: a member of another cluster with another token.
-            // 2. This member lists the caller (`is_listed`), or its cluster *claims* the caller's, that is, declares that it replaces that
-            //    cluster (`is_claimed`). A claim is ignored if it stems only from an automatic restore that the caller does not recognize
-            //    (`is_foreign_self_restore`).
+            // 2. The caller is in this member's `initial-cluster` or membership (`is_listed`), or this member's cluster *claims* the
+            //    caller's, that is, declares that it replaces that cluster (`is_claimed`). A claim is ignored if it stems only from an
+            //    automatic restore that the caller does not recognize (`is_foreign_self_restore`).
             //
             // `family` yields cluster ids: that of this member's cluster, and those of the clusters that it claims. The caller's claims do
             // not count, because the caller may be a clone in another deployment, with a wrong entry in its list.
@@ -343,7 +343,8 @@ impl Port {
             return Err(format!("member {id:x} at {} is named {name} too: remove it, or choose another name", peer_urls.join(",")));
         }
 
-        // Call back: the process at these URLs must be the one that has asked to join. That also shows that no former member runs there.
+        // Call back: the process that answers must be the one that has asked to join. If there are former members, call their URLs, which
+        // overlap the joiner's. The answers then also show that those members no longer run.
         let caller = Caller { connector: member.transport().connector().clone(), sender: Request::default() };
         for answer in caller.survey(if former.is_empty() { std::slice::from_ref(&joiner) } else { &former }, None).await {
             match answer.state {

@@ -2,9 +2,9 @@
 //! and the callee. The ids are in the first message of a peer stream (its *hello*), or in the headers of a unary call.
 //!
 //! A caller is refused if it belongs to another cluster, addresses a different member, or was removed. The status is FAILED_PRECONDITION,
-//! with a message that names both sides. A joining node does not know the ids yet, so two calls are allowed without them: Members, and the
-//! service with which standalone members find their cluster. The bootstrap messages of embedded nodes (`Say`) carry no ids either; they are
-//! signed instead.
+//! with a message that names both sides; an unsuitable certificate gets PERMISSION_DENIED. A joining node does not know the ids yet, so two
+//! calls are allowed without them: Members, and the service with which standalone members find their cluster. The bootstrap messages of
+//! embedded nodes (`Say`) carry no ids either; they are signed instead.
 //!
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
@@ -13,10 +13,11 @@
 //! the incarnation that it expects of the callee, so that a member that lost its data refuses calls itself. An older copy of the same
 //! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
-//! The incarnation cannot reveal a loss that happens before the other members have applied that entry. This window is short, because a
-//! member proposes the entry as soon as it has caught up. It may have voted by then: a new voter that does not raise the quorum is never a
-//! learner. The join limits the risk: a member without data waits until a peer reports a leader, which the others must elect without its
-//! vote. That leader's messages then show whether the member has lost entries that it had acknowledged.
+//! The incarnation cannot reveal a loss that happens before the other members have applied the entry that publishes it. This window is
+//! short, because a member proposes the entry as soon as it has caught up. But the member may already vote in the window, because a new
+//! voter that does not raise the quorum is not a learner first. The procedure for joining limits the risk: a member without data waits
+//! until a peer reports a leader, which the others must elect without its vote. That leader's messages then show whether the member has
+//! lost entries that it had acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -59,7 +60,7 @@ pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, me
     }
 }
 
-/// Checks that the caller is a member of this cluster and is addressing this member.
+/// Checks that the caller has this cluster's id, addresses this member, and was not removed, and that both incarnations are as expected.
 pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result<(), Status> {
     let Hello { cluster, from, to, from_incarnation, to_incarnation, .. } = *hello;
     // An incarnation of 0 is unknown, and matches any other.

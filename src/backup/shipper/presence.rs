@@ -109,7 +109,7 @@ impl Shipper {
     }
 
     /// Records that the object at the path `missing` is gone or damaged. The shipper then reads the store again. No write is reported as
-    /// saved until it has found the chain or has begun another.
+    /// saved until the shipper has found the chain or has begun another.
     pub(super) fn lose_chain(&self, missing: &str) {
         environment::count("lost chains");
         self.state().chain = None;

@@ -25,11 +25,12 @@ pub(crate) enum Standing {
     Idle,
     /// The keys of watches, and the requests of idle calls. Also the data of a client that keeps sending without reading its responses.
     Keys,
-    /// Calls that wait in the queue of a buffer, with the data that they have sent.
+    /// Calls that wait for a [`Queued`] part, with the data that they have sent.
     Waiters,
     Connections,
     /// Small requests until they are answered.
     Requests,
+    /// A fixed amount for each open HTTP/2 stream.
     Streams,
 }
 
@@ -78,8 +79,8 @@ impl Queued {
 impl Buffer {
     pub(super) const UNQUEUED: [Buffer; 3] = [Buffer::Unencoded, Buffer::Responses, Buffer::Events];
 
-    /// The buffers whose use counts towards this buffer's limit, including this buffer itself. Reads and results turn into responses, so
-    /// unread responses hold back further reads and results.
+    /// The buffers that share this buffer's limit, including this buffer itself. Reads and results turn into responses, so unencoded and
+    /// unread responses hold back further reads and results. `Responses` has the limit of `Reads`, but only its own bytes make it full.
     pub(super) fn kind(&self) -> &[Buffer] {
         match self {
             Buffer::Queued(Queued::Results) => &[Buffer::Queued(Queued::Results), Buffer::Unencoded, Buffer::Responses],

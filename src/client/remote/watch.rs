@@ -79,6 +79,7 @@ const CHECKS_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct WatchStreams(Mutex<BTreeMap<Option<Option<HeaderValue>>, Weak<WatchStream>>>);
 
+/// An engine and its task. They outlive the gRPC streams that the task opens one after another.
 struct WatchStream {
     shared: Arc<SharedEngine>,
     _task: Task,
@@ -210,7 +211,7 @@ struct Driver {
     shared: Arc<SharedEngine>,
 }
 
-/// The task also ends if its runtime shuts down.
+/// Fails the remaining watches with `Stopped`. This is done on drop, because the task may also end by the shutdown of its runtime.
 impl Drop for Driver {
     fn drop(&mut self) {
         lock(&self.shared.engine).stop();

@@ -48,7 +48,7 @@ impl Record {
     }
 
     /// A warning about credentials that expire soon or have recently expired. Temporary and renewed credentials are skipped. If several
-    /// credentials remain, the warning names those that expire first.
+    /// credentials remain, the warning names those that expire first. `now` is on the same clock as `authority_time` above.
     pub(super) fn credentials_warning(&self, now: SystemTime) -> Option<String> {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
@@ -118,7 +118,7 @@ impl Ledger {
     }
 
     /// # Errors
-    /// `Failed` if there are at least `limit` unexpired entries.
+    /// `Failed` if the ledger has no room for another entry: if it has at least `limit` unexpired entries.
     pub(in crate::embed) fn check_room(&self, limit: usize, now: SystemTime) -> Result<()> {
         if self.entries.values().filter(|entry| entry.expires_ms >= unix_ms(now)).count() < limit {
             return Ok(());

@@ -41,7 +41,7 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
     survey.nodes = known_nodes(node);
     survey.nodes.extend(node.recovery.rebuilder.sources.successor_urls(node.profile().cluster_id));
 
-    // A simulated node does not probe the store, and so never learns that it can write.
+    // Report why this node refuses writes, if it does. A simulated node runs no availability probes, so it would always report a refusal.
     if !environment::is_simulated() {
         let availability = node.availability.get().map(|current| current.borrow().clone()).unwrap_or_default();
         survey.write_refusal = availability.access.refuses_writes().then_some(availability.reason);

@@ -85,13 +85,14 @@ impl Fitness {
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
         let membership = now.membership_config.membership();
-        // `ago` is the time since a voter's last response. It is `None` for a voter that has not responded in this term, which counts as
-        // silent since this member became the leader.
+        // `ago` is the time since a voter's last response, and zero for this leader. It is `None` for a voter that has not responded in
+        // this term, which counts as silent since this member became the leader.
         let in_contact = |voter: &u64| self.ctx.leadership.contact(now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let is_quorum_of =
             |keep: &dyn Fn(&u64) -> bool| is_quorum(&in_contact.iter().copied().filter(keep).collect(), membership.get_joint_config());
-        // A follower that responds still takes no entries if its disk is full, or if it has acknowledged none for too long.
+        // A follower that responds still takes no entries if its disk is full, or if it has acknowledged none for too long. This leader's
+        // own full disk is judged separately, as a problem in its `condition`.
         let is_full = |voter: &u64| *voter != self.ctx.id() && self.problem_of(*voter) == Some(Problem::DiskFull);
         let takes_entries = |voter: &u64| !is_full(voter) && !self.has_stopped_replicating(*voter);
         Quorums { has_quorum: is_quorum_of(&|_| true), can_commit: is_quorum_of(&takes_entries) }
@@ -113,8 +114,8 @@ impl Fitness {
     pub fn is_equally_fit(&self, id: u64) -> bool {
         // The tenure affects only `has_quorum` and `can_commit`, which are not used here.
         let LeaderView { condition: own, followers, .. } = self.leader_view(Duration::ZERO);
-        // The follower's log disk must be at least as fast as this leader's. A delay of up to one poll interval is too short to compare,
-        // and always passes.
+        // The follower's log disk must be at least as fast as this leader's. A delay within one poll of the fitness monitor is too short to
+        // compare, and always passes.
         let delay_max_ms = own.log_delay_ms.max((self.ctx.options.election_timeout / POLLS).as_millis() as u64);
         followers.iter().any(|Follower { id: other, condition, .. }| {
             let reaches_all = own.reaches.iter().all(|voter| condition.reaches.contains(voter));

@@ -57,7 +57,7 @@ pub(crate) fn txn_pairs(txn: &TxnRequest) -> usize {
 /// Fails if a record cannot be read. Also fails once `allowance` is used up, so that other reads get to run; the next call then measures
 /// from the beginning.
 pub(crate) fn result_bytes(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance) -> Result<usize> {
-    // Bound the work: stop after measuring two maximal responses in total, however many branches are nested.
+    // Bound the work: measure at most two maximal responses in total, however many branches are nested. Further pairs are not counted.
     measure(txn, store, allowance, &mut (2 * ANSWER_BYTES_MAX))
 }
 
