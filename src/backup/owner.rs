@@ -80,8 +80,8 @@ impl Owner {
 pub(crate) struct OwnerKeeper(Vec<(Owner, PathBuf)>);
 
 impl OwnerKeeper {
-    /// Adds `dir`, unless root owns `dir` or `marker`. The marker is a path that the server creates. If root owns the marker, the server
-    /// usually runs as root, and nothing has to be handed over.
+    /// Adds `dir`, unless root owns `dir` or `marker`. The marker is a path that the server creates. If root owns it, root is the server's
+    /// regular user, and nothing has to be handed over.
     pub fn add(&mut self, marker: &Path, dir: &Path) {
         let owner = Owner::of(marker);
         let target = Owner::of(dir);

@@ -84,7 +84,7 @@ struct Link {
     stopping: CancellationToken,
     /// The member's last status, with its member list and alarms. It is set when the `Anchor` is dropped.
     last: OnceLock<LastKnown>,
-    /// A running member's store is never replaced, so the first epoch lasts.
+    /// The first epoch never ends, because no restore or recovery replaces the data of a running member.
     epochs: Epochs,
     readers: Mutex<Vec<Weak<dyn StoreReader>>>,
 }

@@ -250,9 +250,9 @@ impl Election {
         Ok(())
     }
 
-    /// Runs a round of pre-votes until the term advances, or the round is abandoned, expires or is no longer due. The term advances when
-    /// openraft starts the election, or learns of a later term from a voter. `vote` and `last` are this member's vote and last log id
-    /// before the round.
+    /// Runs a round of pre-votes. It ends when the term advances, the round is abandoned or expires, or the election is no longer due. The
+    /// term advances when openraft starts the election, or learns of a later term from a voter. `vote` and `last` are this member's vote
+    /// and last log id before the round.
     async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Result<()> {
         let round = self.ctx.network.begin_pre_vote(last);
         let _round = round.abandon.clone().drop_guard();
@@ -404,9 +404,9 @@ impl Election {
         leadership.is_leader() || (![NO_MEMBER, candidate].contains(&leadership.leader()) && is_live())
     }
 
-    /// Whether this member cannot call the candidate, and another candidate may still win. Under a leader that it cannot call, this member
-    /// could serve no client. The case arises only with peers that use unary gRPC calls instead of peer streams, because a stream carries
-    /// calls in both directions.
+    /// Whether this member cannot call the candidate, and still waits for a candidate that it can call. It waits until it has been without
+    /// a leader for [`HEAD_START_TIMEOUTS`]. Under a leader that it cannot call, this member could serve no client. The case arises only
+    /// with peers that use unary gRPC calls instead of peer streams, because a stream carries calls in both directions.
     fn waits_for_reachable(&self, candidate: u64) -> bool {
         let transport = &self.ctx.network.transport;
         // `leaderless` is the time since a leader was last heard, or else since the transport was created.
@@ -422,8 +422,8 @@ impl Election {
         }
     }
 
-    /// Whether a candidate may have this member's pre-vote, which it may unless this member has just voted in an undecided election. If it
-    /// may, this member also delays its own candidacy, unless it is already collecting pre-votes and outranks that candidate.
+    /// Returns false, which refuses the pre-vote, if this member has just voted in an undecided election. Otherwise it delays this member's
+    /// own candidacy, unless this member is already collecting pre-votes and outranks the candidate.
     fn yield_to(&self, rank: Rank, own_vote: Vote) -> bool {
         self.abandon_round_below(rank);
         let mut state = lock(&self.state);
@@ -432,7 +432,8 @@ impl Election {
         if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support_period()) {
             return false;
         }
-        // Delay this member's candidacy, unless a round of its own is still running. Such a round outranks the candidate.
+        // Delay this member's candidacy, unless a round of its own is still running. Such a round outranks the candidate, or it would have
+        // been abandoned above.
         if state.round.as_ref().is_none_or(|round| round.abandon.is_cancelled()) {
             let timeout = self.ctx.options.election_timeout;
             state.yields_until = state.yields_until.max(Some(Instant::now() + timeout / 4 + jitter(timeout / 4)));

@@ -41,7 +41,7 @@ pub(crate) fn wall_clock_ms() -> Option<i64> {
 /// other member read its clock (`theirs`) between the local times `asked` and `answered`. Only the distance from that span counts, so a
 /// slow response is never mistaken for drift.
 pub(crate) fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
-    // This member's clock may have been set back meanwhile.
+    // `answered` may precede `asked`, if this member's clock was set back meanwhile.
     theirs.saturating_sub(theirs.clamp(asked.min(answered), asked.max(answered)))
 }
 

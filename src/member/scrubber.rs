@@ -10,10 +10,9 @@
 //! | a segment of the log | it is purged as soon as the state includes its entries |
 //! | `identity`, or another small file | it is written again |
 //!
-//! Damage that is found in the state is recorded. While there is such a record, a pass reads the values through the page cache too, because
-//! a value may be damaged there and intact on the disk. A pass that finds nothing clears the record: a compaction may have removed the
-//! damaged data. The exception is a recorded inconsistency in the history's structure: a pass verifies only checksums, so it never clears
-//! such a record.
+//! Damage that is found in the state is recorded. While damage is on record, a pass also reads each value through the page cache, whose
+//! copy may be damaged although the disk's is intact. A pass that finds nothing clears the record, since a compaction may have removed the
+//! damaged data. Only an inconsistency in the history's structure stays on record, because a pass verifies just checksums.
 //!
 //! While the state is known to be damaged, the next pass begins after at most ten minutes, whatever the interval. A pass that finds the
 //! state damaged ends there, without verifying the log.
@@ -74,7 +73,7 @@ impl Scrubber {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins a pass once per `interval`.
+    /// Begins a pass once per `interval`, or sooner in the cases that `RECHECK_INTERVAL` lists.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
         // The `identity` file has two formats: it is *upgraded* once the member may hold users, so that releases without authentication
         // refuse the directory. Note the format now, in case the file has to be written again. If it is already damaged, assume the

@@ -8,8 +8,8 @@
 //! <data-dir>/old-20261123T050000Z/          the final name of changing-..., which now holds the previous member
 //! ```
 //!
-//! If `member` cannot be renamed, its [contents] are exchanged instead. If it is a mount point or a link, `restoring`, `changing-...` and
-//! `old-...` are created inside it, so that the data stays on its disk.
+//! If `member` cannot be renamed, because it is a mount point, a link or part of an image layer, its [contents] are exchanged instead. For
+//! a mount point or a link, `restoring`, `changing-...` and `old-...` are created inside it, so that the data stays on its disk.
 //!
 //! On a file system without an atomic exchange, `member` is replaced by several renames, or [steps]. An embedded node's directory is always
 //! replaced that way, because it consists of several [`Parts`].
@@ -78,8 +78,8 @@ pub(crate) fn replace_member<T>(
     }
 
     let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        // On failure, remove the new log only if it is in a separate `wal_dir`. Otherwise the new member's `wal` entry is removed with the
-        // working directory. That entry may be a link. Its target must stay, because it may hold the previous member's log.
+        // After a failure, only a new log in a separate `wal_dir` needs its own removal. Otherwise the new member's `wal` entry goes with
+        // the working directory. If that entry is a link, its target must stay, because it may hold the previous member's log.
         let remove_log = || drop(wal_dir.map(log_dir::remove_log));
         let written = write(&mut dir).inspect_err(|_| remove_log())?;
         let aside = swap_in(data_dir, &working).inspect_err(|err| {

@@ -147,7 +147,8 @@ impl SharedDirectory {
 }
 
 struct SledState {
-    /// The live generation. Holds the original error instead while a `reopen` is in progress, or after a `reopen` has failed.
+    /// The *live* generation, which this store reads and writes. During a `reopen`, or after a failed one, it is the error that made the
+    /// `reopen` necessary. After `close` it is `Stopped`.
     live: Result<Generation>,
     rewrite: Option<Rewrite>,
     /// The generation that a rewrite has replaced. Removing it is the last phase of the rewrite.
@@ -444,7 +445,8 @@ impl Backend for Sled {
         drop(old);
         let number = current_generation(&self.dir)?;
         if *lock(&self.shared.current) != Some(self.id) {
-            // A replaced store is not written to any more, and a failed replacement is rebuilt from scratch.
+            // Only the current store is reopened. A replaced store is not written to any more, and a failed replacement is rebuilt from
+            // scratch.
             return Err(Error::Stopped);
         }
         // A child process that the host program has forked may still hold sled's file lock.

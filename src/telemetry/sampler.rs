@@ -29,8 +29,8 @@ const SAMPLES_MAX: usize = 4;
 /// Maximum duration of a sample. This limit also ends a sample whose client has vanished without closing the connection.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum rows in each table of a sample. Beyond it, the half of the rows with the least volume plus time is evicted. Their load remains
-/// in the sample's total.
+/// Maximum rows in each table of a sample. Beyond it, the rows are ranked by the sum of their volume and time, and the lower half is
+/// evicted. Their load remains in the sample's total.
 const TRACKED_MAX: usize = 4096;
 
 /// A long key prefix is shortened for display. A sample also keeps such prefixes whole, up to this many bytes in total. Beyond that, it

@@ -21,7 +21,7 @@
 //! | finding | confirmed if |
 //! |---|---|
 //! | a gap in a log | a second listing has it too. Segments are uploaded in order, so all earlier segments exist by then |
-//! | any other reason against a restore | a [second listing](Catalog::conclude) has the same backups |
+//! | any other obstacle to a restore | a [second listing](Catalog::conclude) has the same backups |
 //!
 //! # Invariants
 //! - Each log is listed from some entry to its end, so the end of every [timeline](crate::raft::timeline) is always known. No part is
@@ -79,8 +79,8 @@ impl Catalog {
         // List the backups after the logs, so that they include the base of every listed segment.
         catalog.backups = store.list()?;
 
-        // A log without a heartbeat has not been listed yet. List it from the last entry that the backups know of: the timeline's own last
-        // backup, or the point at which a restore has replaced the timeline. The backups of later timelines record such points as their
+        // A log without a heartbeat has not been listed yet. List it from the later of two entries: that of the timeline's last backup, and
+        // the one at which a restore has replaced the timeline. The backups of later timelines record the second kind of entry in their
         // `predecessors`.
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);

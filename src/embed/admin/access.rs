@@ -37,8 +37,8 @@ impl Admin {
         not_embedded()
     }
 
-    /// The servers' client URLs, and the options for reading from them. In a cluster with its own CA, this also asks a server for a
-    /// read-only certificate for this `Admin`'s key, and installs the certificate.
+    /// The servers' client URLs, and the options for reading from them. If the servers use TLS from the cluster's own CA, this also asks a
+    /// server for a read-only certificate for this `Admin`'s key, and installs the certificate.
     ///
     /// # Errors
     /// See [`Admin`].

@@ -20,7 +20,8 @@ use crate::error::{Error, Result};
 use crate::net::tls::{self, NodeTls, Tls};
 use crate::proxy::{Proxy, ProxyPorts};
 
-/// Whether the node's server listens at the endpoint's own address.
+/// Whether the node's server listens at the endpoint's own address. That is so if the node listens on any loopback IP, because the endpoint
+/// then uses the same IP.
 pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {
     config.listening_ip().is_ok_and(|ip| ip.is_loopback())
 }

@@ -70,14 +70,15 @@ impl ServerCluster<'_> {
         let names = self.server.client().last_members();
         let own = self.server.member_id();
 
-        // A promoted member (`enlisted` is not 0) may vote before it has the data. It is `published` only once it has caught up.
+        // A promoted member (`enlisted` is not 0) may vote before it has the data. It announces its name only after it has applied the
+        // membership that lists it, so a voter that is not `published` is still fetching the data.
         let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.enlisted != 0 && !listed.published;
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
-        // A server whose address has changed counts as having a problem until the membership has the new address. If the server lost its
-        // data before then, the new node on its machine would not be recognised as its replacement. A node's current address is in the
-        // `roster` of known nodes, and counts only if that node reports that it runs this member.
+        // A server whose address has changed counts as having a problem until the membership has the new address. That matters because, if
+        // the server lost its data before then, the new node on its machine would not be recognised as its replacement. A node's current
+        // address is in the `roster` of known nodes, and counts only if that node reports that it runs this member.
         let has_moved = |id: u64, listed: &MemberInfo| {
             let contact = nodes.get(&id).and_then(|node| self.node.roster.get(*node)).filter(|contact| contact.report.member == id);
             let url = if id == own { Some(self.node.me().peer_url.clone()) } else { contact.map(|contact| contact.who.peer_url) };

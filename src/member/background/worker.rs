@@ -16,9 +16,10 @@
 //! switches to the new one and drops all unwritten changes of the old one.
 //!
 //! # Compaction
-//! A compaction is done in rounds of at most about [`ROUND_TIME`]. The dead-record marks of each round are written before the next round,
-//! so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle store is freed too. A
-//! compaction is [complete](super::BackgroundWriter::compacted) once all its dead-record marks are written to the storage.
+//! A compaction is done in rounds of at most about [`ROUND_TIME`]. Unless writes are failing, the dead-record marks of each round are
+//! written before the next round, so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle
+//! store is freed too. A compaction is [complete](super::BackgroundWriter::compacted) once all its dead-record marks are written to the
+//! storage.
 //!
 //! # When the disk is full
 //! The storage keeps a *reserve* of allocated space, which it releases when the disk runs out. The disk counts as
@@ -104,7 +105,7 @@ const DEAD_RECORDS_HIGH: usize = 1 << 20;
 /// How long automatic rewrites are suspended after a rewrite fails or fills the disk.
 pub(super) const REWRITE_PAUSE: Duration = Duration::from_secs(10 * 60);
 
-/// The storage is rewritten when its database exceeds twice its size after the last rewrite by this margin.
+/// The storage is rewritten once its database is larger than this margin plus twice the size that it had after the last rewrite.
 pub(super) const REWRITE_BYTES_MIN: u64 = 64 << 20;
 
 /// The free space that an automatic rewrite needs in addition to its copy of the live data.
@@ -328,8 +329,8 @@ impl Worker {
         if self.must_reopen() || self.hit_damage { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
     }
 
-    /// Whether to write now. `is_requested` means that the thread was woken to write. Dead-record marks are written at once, because the
-    /// next round of compaction waits for that write.
+    /// Whether to write now. `is_requested` means that the thread was woken to write. Dead-record marks are written at once, so that they
+    /// do not pile up over several rounds of compaction. After a failed write, the next one is due only after `FULL_RETRY`.
     fn is_write_due(&self, is_requested: bool) -> bool {
         let history = self.store.history();
         let elapsed = self.now().saturating_sub(self.written_at);
@@ -446,7 +447,7 @@ impl Worker {
     fn write(&mut self, sync: bool, is_last: bool) -> Result<bool> {
         let outcome = self.try_write(sync, is_last);
         self.hit_damage = false;
-        // Tell the member that the storage cannot be written. With `Corrupt`, that reports damage, and not a fatal failure.
+        // Tell the member about damage. Despite its name, `failed` does not treat `Corrupt` as fatal.
         if let Err(err @ Error::Corrupt { .. }) = &outcome {
             self.hit_damage = true;
             self.dirty = true;
@@ -479,7 +480,7 @@ impl Worker {
         }
 
         // Reporting the state as durable lets the log be purged. So first check that the state's files have not been deleted or replaced,
-        // or a restart would find neither.
+        // or a restart would find neither the state nor the log entries.
         if sync && !is_last {
             self.backend.check_files()?;
         }

@@ -80,8 +80,8 @@ fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_sole_voter_c
     let has_voted_for_leader = (term, leader.leader_id.voted_for) == (own.leader_id.term, own.leader_id.voted_for);
     let was_elected_without_own_vote = term >= own.leader_id.term && !has_voted_for_leader;
 
-    // The first condition is not enough: this member may have adopted the leader's vote from a learner's response, without ever granting
-    // it.
+    // The first condition can hold by accident: this member may have adopted the leader's vote from a learner's response, without ever
+    // granting it. Hence the second condition.
     let was_elected_after_removal = is_sole_voter_committed && term > last_term;
     was_elected_without_own_vote || was_elected_after_removal
 }

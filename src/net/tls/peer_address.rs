@@ -118,8 +118,8 @@ impl PeerAddresses {
     async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
 
-        // One reverse lookup serves all names. It yields the first of the certificate's `names` that `covers` a name of the address.
-        // `spellings` lets a wildcard also match such a name without its search domain.
+        // One reverse lookup yields the address's own names, and the first of the certificate's `names` that covers one of them matches. A
+        // wildcard is also compared with each own name without its search domain (`spellings`).
         let covers = |name: &str, own: &String| match normalized(name) {
             wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|spelling| spelling.ends_with(&wildcard[1..])),
             name => name == *own,

@@ -6,8 +6,8 @@
 //! member's store. A read of a single key tries a [hash table](current) first.
 //!
 //! # Invariants
-//! - A replica has a memory limit, which its live key-value pairs may use up. The history and the hash table each use at most half of the
-//!   remainder, except that some history is always kept.
+//! - A replica has a memory limit. Its live key-value pairs may use all of it. The history and the hash table may each use half of the
+//!   remainder, but the history is always allowed `HISTORY_BYTES_MIN`.
 //! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.
 
 use std::collections::VecDeque;
@@ -108,8 +108,8 @@ impl Replica {
     pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
         let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
 
-        // `superseded` is the size of the new history: the pairs that were live, plus all changes, minus the pairs that are live
-        // afterwards. That leaves the replaced or deleted pairs, and the tombstones.
+        // `superseded` is the size that this revision adds to the history: the replaced or deleted pairs, and the tombstones. It equals the
+        // pairs that were live, plus all changes, minus the pairs that are live afterwards.
         let live = self.bytes_after(changes)?;
         let mut sizes = lock(&self.sizes);
         let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
