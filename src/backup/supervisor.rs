@@ -63,8 +63,8 @@ pub(super) enum Subject {
 enum ListingMode<'a> {
     /// A client node, with continuous backups, leaves the store to the servers.
     Never,
-    /// With continuous backups, a standalone member or a server node uses its shipper's listings while it is responsible for the store,
-    /// which in a cluster is the leader's job.
+    /// With continuous backups, a standalone member or a server node uses its shipper's listings. It does so only while it is responsible
+    /// for the store; in a cluster, the leader is responsible.
     ByShipper(&'a Shipper),
     /// Without continuous backups, a standalone member lists the store when it becomes responsible for it, and after each backup.
     /// It also lists periodically while the store has a problem, or is a directory without backups.
@@ -298,9 +298,9 @@ impl Supervisor {
             }
             // A timeline with a parent began with that parent's data, so the cluster did not start empty.
             Subject::Member(member) if member.timeline().parent.is_some() => return None,
-            // Standalone members do not record when their cluster was created, and an empty start repeats the cluster id. So the first
-            // backup of the current timeline stands in for the start or, if there is none, the present state does. Another timeline counts
-            // only if it reaches a higher revision than that, which shows that this cluster lacks its writes.
+            // Standalone members do not record when their cluster was created, and an empty start repeats the cluster id. So the time and
+            // revision of the start are taken from the current timeline's first backup or, without one, from the present state. Another
+            // timeline counts only if it goes beyond that revision, which shows that this cluster lacks its writes.
             Subject::Member(member) => {
                 let timeline = Some(member.timeline().id);
                 let first = stored.iter().find(|backup| backup.timeline == timeline);

@@ -46,7 +46,8 @@ pub const BUMP_REVISION: u64 = 1_000_000_000;
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupConfig {
-    /// The backup directory, created if necessary. It is exclusive to one member: a second process fails to open it.
+    /// The backup directory, created if necessary. With `Backups::start` it is exclusive to one member: a second process fails to open it.
+    /// With `Backups::start_shared`, and for embedded nodes, it is shared, and locked for each backup.
     ///
     /// With the cargo feature `object-store`, this may also be the URL of an object store such as `s3://bucket/prefix`; see
     /// [`crate::backup`]. An object store is not locked, so several members may store backups there.
@@ -397,8 +398,8 @@ pub struct RestoreOptions {
     pub etcd_max_learners: usize,
     /// Whether the restored cluster replaces the lost one. The lost cluster's embedded nodes, or its members with `initial-cluster-state`
     /// set to `auto`, then move their old data aside and join the restored cluster. A restore over a standalone member's directory implies
-    /// this option if `initial_cluster` is that of the member's old cluster. Any other restore makes an independent copy, which affects no
-    /// cluster. Default: false.
+    /// this option if `initial_cluster` is that of the member's old cluster. If the option is neither set nor implied, the restore makes an
+    /// independent copy, which affects no cluster. Default: false.
     pub rejoin: bool,
     /// Counts the bytes of data that the restore has copied. Default: `None`.
     pub progress: Option<Progress>,

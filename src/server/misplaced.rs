@@ -5,7 +5,7 @@
 //! serve data that is not the cluster's.
 //!
 //! 1. The directory is another member's: the flags have the name and the peer URL of member b, but the directory is that of member a.
-//! 2. The directory is another cluster's, which can get no quorum: most of the voters that it lists respond as members of other clusters.
+//! 2. The directory is another cluster's, and cannot reach a quorum: most of the voters that it lists respond as members of other clusters.
 //! 3. The directory is another cluster's, and the peers expect a different member: a peer's cluster has a member at the configured peer
 //!    URL, while the directory lists this member at a different URL.
 //!
@@ -16,8 +16,8 @@
 //! refused, because its directory may hold the authoritative data.
 //!
 //! # Invariants
-//! - A directory is never taken for another cluster's if a member of its own cluster responds. Nor is a directory refused merely because
-//!   `force-new-cluster` has given its cluster a new id.
+//! - A directory is never taken for another cluster's if a member of its own cluster responds.
+//! - A new id from `force-new-cluster` alone causes no refusal: a forced start skips this check, and drops the former peers from the list.
 //! - Members that are down prove nothing. If they later come up as another cluster, both sides reject and log each other's calls.
 
 use std::collections::BTreeSet;

@@ -7,8 +7,8 @@
 //!   knows its cluster asks for the server's status before the first call on each connection.
 //!
 //! # Caveats
-//! - The cluster itself may refuse a client's first call as another service would. The client returns that error once all members have
-//!   refused. So if one member is down, the client keeps trying that member, and the call fails only at the request timeout.
+//! - The cluster itself may refuse a client's first call with an error that looks like another service's. The client returns that error
+//!   once all members have refused. So if one member is down, the client keeps trying it, and the call fails only at the request timeout.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ pub(super) fn is_foreign_refusal(err: &Error) -> bool {
 }
 
 impl RemoteBackend {
-    /// Whether a refused call should go to another endpoint: the refusal may be that of another service, the server has answered no call on
-    /// this connection (`is_member`), and there is another endpoint. Such a call was not executed.
+    /// Whether a refused call should go to another endpoint: the refusal may be that of another service, the server does not count as a
+    /// member yet because it has answered no call on this connection, and there is another endpoint. Such a call was not executed.
     pub(super) fn may_be_stranger(&self, connection: &MemberConnection, err: &Error) -> bool {
         is_foreign_refusal(err) && !connection.channel.server.is_member() && self.shared.connections.destinations().len() > 1
     }

@@ -16,8 +16,8 @@
 //! because etcd's proxy can drop events. That happens when the proxy merges a watch that is catching up with another watch.
 //!
 //! Watches that come from the same source, such as one stream, have seen the same history. Each has its own replay, but they share the
-//! other checks: one [`HistoryCheck`] of a few reads. A watch that follows a read of one key, or of an empty range, replays nothing before
-//! that read. Its check repeats the read instead, and is not shared.
+//! other checks: one [`HistoryCheck`] of a few reads. The exception is a watch that continues from a read of one key, or of an empty range.
+//! It replays no revisions before that read. Instead it has a check of its own, which repeats the read.
 //!
 //! # Caveat
 //! The last two checks need history. They miss a restore if both of these happen before the watch reconnects:
@@ -231,8 +231,8 @@ pub(in crate::client) struct HistoryCheck {
 #[derive(Clone, Debug)]
 struct ExpectedWrite {
     write: Write,
-    /// The revision to read first. This is the write's own revision, or `quiet_after` if the key is known to be unchanged until then. The
-    /// replay covers the revisions after `quiet_after`, so the read and the replay together leave no gap.
+    /// The revision to read first: the write's own or, if `unchanged_at` is set, the later of that and `quiet_after`. The replay covers the
+    /// revisions after `quiet_after`, so the read and the replay together leave no gap.
     read_at: i64,
     /// The last revision that the watch knows, if `write` was still the key's last write at that revision. It is read if `read_at` was
     /// compacted.
@@ -288,7 +288,7 @@ impl HistoryCheck {
             if let Some(revision) = unchanged_at {
                 match write.is_last_at(&read, *revision).await? {
                     Some(true) => continue,
-                    // The watch may only have missed a later write to the key. That ends the watches, but proves no restore.
+                    // The watch may merely have missed a later write. That ends the watches, but only the read below can prove a restore.
                     Some(false) => has_missed_a_change = true,
                     None => {}
                 }

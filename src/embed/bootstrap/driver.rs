@@ -351,10 +351,11 @@ struct Core {
     seen: watch::Sender<SeenRecords>,
     restore: watch::Receiver<LocalRestore>,
     restore_task: watch::Sender<RestoreTask>,
-    /// Whether the cluster starts empty, is restored, or has to wait, given the nodes' reports on their backup stores.
+    /// Whether the cluster starts empty, is restored, or has to wait, given the nodes' reports on their backup stores. This is unrelated to
+    /// the verdict between two clusters that meet.
     verdict: InitialState,
-    /// Whether a `Hello` has arrived. Only listed nodes receive a `Hello`, and in a large pool a node may have no other way to learn that
-    /// it is listed.
+    /// Whether a `Hello` has arrived, which shows that this node is in the list. In a large pool, a node that greets only a few entries may
+    /// never find its own.
     was_greeted: bool,
     dialer: Dialer,
     session: u64,
@@ -490,9 +491,9 @@ impl Core {
         // `staged` is the restored cluster, once it is complete on this node's disk.
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
-        // A node accesses the store only if it is known to be listed, may bootstrap, and knows of no cluster to join. The node that is
-        // chosen to restore, the `builder`, begins once enough nodes are up. Until then it surveys the store like all others, and reports
-        // whether it can be chosen, which requires that it can found a cluster alone.
+        // A node accesses the store only if it is known to be listed, may bootstrap, and knows of no cluster to join. It then *surveys* the
+        // store: it reports its findings, and whether it could restore, for which it must be able to found a cluster alone. The node that
+        // is chosen, the `builder`, goes on to restore once enough nodes are up.
         let task = match &self.verdict {
             _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
             InitialState::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {
@@ -522,8 +523,8 @@ impl Core {
         // conflict ends only when the conflicting entries respond differently, so all entries are greeted while it lasts.
         let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
         for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
-            // Also keep greeting an entry that has reported other DNS records than this node sees. The reported records stay in the list
-            // until a later request to that entry fails, or returns different ones.
+            // Also keep greeting an entry that has reported other DNS records than this node sees, because only a later request to that
+            // entry can drop those records from the list: by failing, or by returning different ones.
             entry.is_greeted = is_selected || has_conflict || self.join.has_other_records(&entry.address, &self.seen.borrow());
         }
     }

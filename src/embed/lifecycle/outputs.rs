@@ -84,8 +84,8 @@ pub(super) struct Outputs {
     /// them, which need a socket even to reach this node's server.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
-    /// An *epoch* ends when a client notices that the store was restored or replaced. All remote clients share the epochs, so that the
-    /// sessions and etcd watches of all of them end then.
+    /// An *epoch* ends when a client notices that the store was restored or replaced. All remote clients share the epochs, so that a
+    /// restore noticed by one client ends the sessions and etcd watches of all.
     epochs: Epochs,
     /// The settings with which the router's remote clients were created: the node's key, if the cluster has its own CA, and the cluster id,
     /// if known. `None` before the first [`connect`](Self::connect).
@@ -185,7 +185,7 @@ impl Outputs {
     }
 
     /// Loads the mirror of the store that the client is [connected](Self::connect) to, if the node has one. Updates start with the first
-    /// [`publish`](Self::publish), once it is known whether the node's own server has the keys.
+    /// [`publish`](Self::publish), once it is known whether the mirror can read the node's own server instead of keeping a copy.
     ///
     /// # Errors
     /// `Io` or `Locked` for the mirror's directory.
@@ -206,7 +206,7 @@ impl Outputs {
 
         let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
         let client = self.store()?.namespaced(self.namespace.clone());
-        // The last argument turns on access checks, because only an external etcd may have users.
+        // The last argument turns on access checks. Only an external etcd needs them, because an embedded cluster has no users.
         let mirror = Mirror::new(&client, prefixes, config.mirror_max_bytes, config.backend == Backend::Etcd)?;
 
         let saver = MirrorSaver::open(&mirror, config.data_dir.join(MIRROR), store).await.map_err(|err| err.of_setting("KV_DATA_DIR"))?;

@@ -91,9 +91,9 @@ impl ClusterMembership {
 
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
-            // A member that is listed as voting may have run before and lost its data. So a process without data refuses to join as that
-            // member. But a member that was added as a voter (`voter_to_be`) votes before its first start, unless that would raise the
-            // quorum. It must be able to join, so it is listed as voting only once it has published itself.
+            // A process without data refuses to join as a member that is listed as voting, because that member may have lost its data. But
+            // a member that was added as a voter (`voter_to_be`) can be a Raft voter before its first start, if it does not raise the
+            // quorum. To let it join, list it as voting only once it has published itself.
             let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
@@ -145,9 +145,9 @@ impl ClusterMembership {
         Some((member_label(id, name, ""), Condition::decode(&answer.condition?[..]).ok()?.backups?))
     }
 
-    /// Publishes this member's name and client URLs through the log. A sole member does so only once it has a peer. If a new voter would
-    /// raise the quorum, it is a Raft learner until it has caught up. It publishes itself only after its promotion, because clients take a
-    /// published member for a running voter.
+    /// Publishes this member's name and client URLs through the log. A sole member does so only once it has a peer. A member that was added
+    /// as a voter, but is still catching up as a Raft learner, does so only after its promotion, because clients take a published member
+    /// for a running voter.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;

@@ -6,7 +6,8 @@
 //! | connection | the other side needs |
 //! |---|---|
 //! | sealed messages, at the peer port | a certificate for its own id, even self-signed; the seal (an HMAC) proves it knows the token |
-//! | the client port | a certificate from the CA; if this node is the one that connects, a server's certificate |
+//! | accepted at the client port | a certificate from the CA |
+//! | dialed to a client port | a certificate from the CA for any member |
 //! | between members | a certificate from the CA for the expected member |
 //!
 //! The embedded mode supplies the [`Trust`] and this node's certificate, and replaces both while the node runs.

@@ -6,7 +6,7 @@
 //! that choice. Later entries wait for a long entry, and so do the reads that must see it.
 //!
 //! ```text
-//! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | commit the entry, respond
+//! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | mark as applied, respond
 //! blocking thread             | step | pause | step | pause | ... | publish the events |
 //! ```
 //!
@@ -43,10 +43,11 @@ fn commands_of(entry: &RaftEntry) -> &[Command] {
 impl StateMachine {
     /// Takes a committed entry from Raft, and applies it. Adds the operations that have run on this thread to `inline_ops`.
     ///
-    /// The entry is applied only if the state *follows Raft*. Otherwise the entry *passes*: it has no effect for now, and the outcomes of
-    /// its commands are reported as unknown. The state does not follow Raft while a repair has left it behind or ahead of Raft, or while it
-    /// is *paused* for a repair, which is unrelated to the pauses between steps. Damage also *halts* the state: it is then paused, and
-    /// unusable until it is replaced.
+    /// The entry *passes* unless the state follows Raft: it has no effect for now, and the outcomes of its commands are reported as
+    /// unknown. The state does not follow Raft while it is:
+    /// - behind or ahead of Raft, after a repair;
+    /// - *paused* for a repair, which is unrelated to the pauses between steps;
+    /// - *halted* by damage: paused, and unusable until it is replaced.
     pub(super) async fn receive(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool, inline_ops: &mut usize) -> Result<Vec<Outcome>> {
         if self.follows_raft() {
             // `applied` is `None` if the entry was not attempted after all.

@@ -53,8 +53,8 @@ pub(super) fn finish(changing: &Path, member: &Path) -> Result<()> {
     files::remove_tree(&installing)
 }
 
-/// Moves the files of a member. Leaves the lock file, which is held, as well as `lost+found`, `restoring`, and the directories of this and
-/// of earlier exchanges.
+/// Moves the files of a member. Leaves the lock file, which is held, as well as `lost+found`, `restoring` (where a new member is written),
+/// and the directories of this and of earlier exchanges.
 fn move_entries(from: &Path, to: &Path) -> Result<()> {
     let stays = |name: &str| ["LOCK", "lost+found", RESTORING].contains(&name) || name.starts_with(CHANGING) || name.starts_with(OLD);
     let entries: Vec<PathBuf> = files::list_with_prefix(from, "")?.into_iter().filter(|(name, _)| !stays(name)).map(|it| it.1).collect();

@@ -1,7 +1,7 @@
 //! The file `reserve`: allocated space that is given back to the file system when the disk is full, so that data can still be deleted.
 //!
-//! Freeing needs space first. A deletion writes a tombstone, a compaction can be stored only after all earlier changes, and live values
-//! must be copied out of a *value file* (a file of large values, outside sled) before it shrinks. The reserve therefore has two parts:
+//! Freeing needs space first. A deletion writes a tombstone. A compaction can be stored only after all earlier changes. A *value file* (a
+//! file of large values, outside sled) shrinks only after its live values are copied out. The reserve therefore has two parts:
 //!
 //! | part | covers |
 //! |---|---|

@@ -1,8 +1,8 @@
 //! The format of a segment: its header, its frames, the records in them, and the decoder that verifies a file.
 //!
-//! A *segment* is one file of the Raft log. A *frame* is a group of *records* that is written with one durable write. The `sequence` in a
-//! segment's header numbers the segments. That in a frame's header numbers the frames, continuing across segments. A frame is written only
-//! after the previous one is durable, so only the last frame can be *torn*, that is, partly written at a crash.
+//! A *segment* is one file of the Raft log. A *frame* is a group of *records* that is written with one durable write. Segments and frames
+//! each have their own `sequence` numbers; the numbers of frames continue across segments. A frame is written only after the previous one
+//! is durable, so only the last frame can be *torn*, that is, partly written at a crash.
 //!
 //! All numbers are little-endian; every checksum is CRC-32C.
 //!
@@ -432,8 +432,8 @@ pub fn decode_segment<'a>(
         return Err(SegmentError::Damaged { offset: offset as u64, what });
     }
 
-    // Classify the bytes after the last frame. They are a torn frame if they have this segment's salt where a frame header has it (at byte
-    // 8), and do not begin with the magic number of a mark.
+    // Classify the bytes after the last frame. They are a torn frame if this segment's salt is at byte 8, as in a frame header, and they do
+    // not begin with the magic number of a mark.
     if scan.tail != SegmentTail::Marked {
         let blank = rest.iter().take(FRAME_HEADER_LEN).all(|byte| *byte == 0);
         let is_own_frame = u64_at(rest, 8) == Some(salt) && u32_at(rest, 0) != Some(MARK_MAGIC);
