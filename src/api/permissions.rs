@@ -99,7 +99,7 @@ impl Credentials {
     /// The log index of the login that issued the token, if this member may not have applied that entry yet. A lagging member may not even
     /// know yet that authentication is enabled.
     fn unapplied_login(&self, member: &Member) -> Option<u64> {
-        // A sole voter does not lag. A learner may lag, but it cannot request the read index that it would need to catch up.
+        // A sole voter does not lag. A learner may lag, but has to use its current state: it cannot request a read index to catch up.
         let skips_catch_up = member.leadership.is_sole_voter() || member.leadership.is_learner();
         if skips_catch_up {
             return None;

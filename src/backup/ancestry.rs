@@ -74,9 +74,9 @@ impl Lineage {
 
     /// Whether this backup's cluster was created by a rollback of the cluster of `other`, and that rollback still stands.
     ///
-    /// The rollback may have restored a file without reading the store, so its predecessors need not include `other`. A matching cluster id
-    /// is not enough, because an empty start with the same flags gets the same id: the two must also share a timeline. If `other` is newer
-    /// than this backup, or claims this backup's cluster, the operator may have discarded the rollback.
+    /// The rollback may have restored a file without reading the store, so this backup's predecessors need not include `other`. Instead the
+    /// two must share a timeline; a matching cluster id is not enough, because an empty start with the same flags gets the same id. The
+    /// result is false if `other` is newer than this backup, or claims this backup's cluster: the operator may have discarded the rollback.
     fn rolls_back(&self, other: &Lineage) -> bool {
         let is_given_up = self.forks.iter().any(|fork| fork.cluster_id == other.point.cluster_id && fork.kind() == ForkKind::Rollback);
         let has_gone_on = other.point.created_ms > self.point.created_ms || other.family().any(|id| id == self.point.cluster_id);

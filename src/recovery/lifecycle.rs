@@ -10,10 +10,10 @@
 //! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
 //! the order of the checks, and this design keeps that order in one place:
 //!
-//! | order | check | reason |
+//! | order | check | why it is needed, or comes at this point |
 //! |---|---|---|
-//! | 1 | [`Predecessor`](Check::Predecessor) | It may take long, and the answers of the peers must be fresh. |
-//! | 2 | [`Peers`](Check::Peers) | Old servers that start together could elect a leader, and accept writes. |
+//! | 1 | [`Predecessor`](Check::Predecessor) | It may take long, so it comes before the peers' answers, which must be fresh. |
+//! | 2 | [`Peers`](Check::Peers) | Without it, old servers that start together could elect a leader, and accept writes. |
 //! | 3 | [`Log`](Check::Log) | Data is given up only on a verdict about the whole log of the stopped server. |
 //! | 4 | [`Store`](Check::Store) | The successor's servers may be down. Skipped if a peer has a leader, as in a rolling restart. |
 //!

@@ -158,8 +158,8 @@ impl OpenMember {
         for listener in client_http {
             serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client_http.clone()));
         }
-        // Do not serve the monitoring port on `threads`. That pool gives a connection to the member's own thread only if that thread has
-        // none, so a scraper's permanent connection would push every client to another thread.
+        // Do not serve the monitoring port on `threads`. That pool lets the member's own thread serve one connection, which is the fastest.
+        // A scraper's permanent connection would take that place, and push every client to another thread.
         for listener in monitoring {
             serving.push(Serving::start(listener, limits.monitoring.clone(), apps.monitoring.clone()));
         }

@@ -17,7 +17,7 @@ const ELLIPSIS: &str = "...";
 
 const SEPARATOR: u8 = b'/';
 
-/// The bytes that end the [first word](first_word) of a key. That word is the prefix of a key that `/` does not divide into segments.
+/// The bytes that end the [first word](first_word) of a key. A key without `/` segments is counted under its first word.
 const WORD_SEPARATORS: &[u8] = b":.-_|#@=,; ";
 
 /// The key in printable ASCII, cut after [`SHOWN_BYTES_MAX`] bytes.
@@ -66,7 +66,8 @@ fn unescaped(text: &str) -> Vec<u8> {
     key
 }
 
-/// A name of bounded length that is [`shown`] like the key. It ends in a checksum of the hidden part, so that long keys stay distinct.
+/// A stand-in of bounded length, for which [`shown`] gives the same text as for the key. A long key's hidden part is replaced by its
+/// checksum, so that long keys stay distinct.
 pub(crate) fn bounded(key: &[u8]) -> Cow<'_, [u8]> {
     match key.split_at_checked(SHOWN_BYTES_MAX) {
         Some((head, rest)) if !rest.is_empty() => [head, &crc32c(rest).to_be_bytes()].concat().into(),

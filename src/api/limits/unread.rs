@@ -199,8 +199,8 @@ impl ConnectionUsage {
         Counted::new(&self.client().unread.shared_sends, 1)
     }
 
-    /// Checks for progress. Returns whether the connection has made none in the last [`STALL_CHECKS`] intervals. Only those intervals count
-    /// in which the server waits for the client: the socket is full (`is_blocked`), or a transfer is `awaited`.
+    /// Checks for progress. Returns whether the server has waited for the client in vain during each of the last [`STALL_CHECKS`]
+    /// intervals. The server waits for the client while the socket is full (`is_blocked`), or a transfer is `awaited`.
     fn check_stalled(&self) -> bool {
         let Unread { awaited, moved, idle_checks, .. } = &self.unread;
         let is_awaited = self.is_blocked() || awaited.load(Ordering::Relaxed) > 0;

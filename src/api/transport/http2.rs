@@ -52,7 +52,7 @@ use crate::util::sync::lock;
 const STREAMS_MAX: u32 = 16_384;
 
 /// Headers up to this size, including [`FIELD_BYTES`] of overhead per field, are charged to the memory for requests, like a message. Larger
-/// headers are charged to the separate limit for headers. Neither applies before [`Http2Connection::has_large_headers`] is set.
+/// headers are charged to the separate limit for headers. No headers are charged until [`Http2Connection::has_large_headers`] is set.
 const SMALL_HEADERS_MAX: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
@@ -74,7 +74,7 @@ const RESET_MEMORY: Duration = Duration::from_secs(5);
 /// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
-/// While a connection accepts no requests, this many bytes of them may always wait in h2. Beyond that, they are refused if memory is short.
+/// The bytes of requests that may always wait in h2 while a connection accepts none. Beyond this, they are refused if memory is short.
 const WAITING_BYTES_FREE: usize = 16 << 10;
 
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.

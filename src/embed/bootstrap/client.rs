@@ -99,7 +99,7 @@ impl Dialer {
 pub(crate) struct Reply {
     pub response: NodeResponse,
     pub extension: Extension,
-    /// A lower bound on how far the node's clock is ahead of this one; negative if it is behind.
+    /// The smallest offset of the node's clock that explains the response: positive if it is ahead, negative if behind, 0 if unknown.
     pub clock_offset_ms: i64,
 }
 

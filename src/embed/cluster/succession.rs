@@ -45,7 +45,7 @@ impl Succession {
             let delay = if server.node == me.node || (has_name && host_port(&server.peer_url) == host_port(&me.peer_url)) {
                 Duration::ZERO
             } else if has_name && namesakes == 1 {
-                // A pod keeps its name, but not its address. Its server is replaced like any dead one.
+                // A recreated pod keeps its name, but not its address. Its former server is replaced like any dead server.
                 config.replace_after?
             } else {
                 return None;

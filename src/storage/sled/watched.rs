@@ -46,7 +46,8 @@ impl WatchedThread {
         JobThread::start("quorate-flush").map(WatchedThread)
     }
 
-    /// Runs a call that must not panic. Returns `None` after [`TIMEOUT`], and then detaches the thread, which may never finish.
+    /// Runs a call, which must not panic: a panic ends the thread, and this and all later calls return `None`. Also returns `None` after
+    /// [`TIMEOUT`], and then detaches the thread, which may never finish.
     pub fn run<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         watch(&self.0.submit(call)).inspect_err(|_| self.0.detach()).ok()
     }

@@ -6,7 +6,7 @@
 //! events again. A `Ticket` holds the reserved memory, and remembers any amount that it was denied.
 //!
 //! ```text
-//! Free ── events ──> Holding ── the caller takes them ──> Free
+//! Free ── events ──> Holding ── the proxy takes them ──> Free
 //!   └── no memory ──> Holding (denied) ── release ──> Waiting ── turn ──> Granted ── the same events again ──> Holding
 //! ```
 
@@ -67,8 +67,8 @@ impl EventMemory {
         }
     }
 
-    /// Frees the memory once the caller has taken all events. From then on they are charged to its connection as unread responses. A
-    /// watch that was denied memory now begins to wait for its turn.
+    /// Frees the memory once the proxy has taken all events for its client. From then on they are charged to that client's connection as
+    /// unread responses. A watch that was denied memory now begins to wait for its turn.
     pub fn release(&mut self) {
         self.state = match std::mem::replace(&mut self.state, State::Free) {
             State::Holding(mut ticket) if ticket.is_short() => {

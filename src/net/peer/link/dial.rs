@@ -21,8 +21,8 @@ use crate::util::sync::lock;
 /// Minimum time between two dials, regardless of how many calls are waiting for a connection.
 const DIAL_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often to retry opening streams to a member that accepts only unary calls. The delay does not matter after an upgrade: a member that
-/// restarts with a release that has streams dials them itself.
+/// How often to retry opening streams to a member that accepts only unary calls. A member that restarts with a release that has streams
+/// need not wait for this retry, because it dials them itself.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
 /// How long dials must have failed before that is logged. It allows for members that start or restart together.
@@ -211,8 +211,8 @@ impl Link {
         Ok(())
     }
 
-    /// Tests the unary channels of the log and bulk lanes with a call, if they are open. Only the control channel is pinged, so their
-    /// failure would otherwise go unnoticed. A channel that fails is connected again on its next use.
+    /// Tests each open unary channel of the log and bulk lanes with a call. Only the control channel is pinged, so a failure of these two
+    /// would otherwise go unnoticed. A channel that fails is connected again on its next use.
     fn check_unary_lanes(self: &Arc<Self>) {
         for lane in [Lane::Log, Lane::Bulk] {
             let channel = lock(&self.state).unary.as_ref().map(|channels| channels[lane as usize].clone());
@@ -221,7 +221,7 @@ impl Link {
             self.local.spawn(async move {
                 let hello = link.local.hello(link.id, lane);
                 if unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), SILENCE).await.is_err() {
-                    // Store the failed clone in place of the lane's channel. If its connection has closed, this also triggers a dial.
+                    // Only this clone has seen the failure, so store it as the lane's channel. If it has closed, this also triggers a dial.
                     link.keep_channel(lane, &channel);
                 }
             });
