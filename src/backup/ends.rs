@@ -121,6 +121,7 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
         revision: point.revision,
         created_ms: unix_ms(point.created),
         log_summary: Some(LogSummary { end, last_write, committed: point.index, revision: point.revision, ..of_base }),
+        // Use `all`, because this watermark is later compared with those of the whole store, to see whether the cluster still runs.
         watermark: Some(all.watermark(chain.end.key())),
         gap: gap.unwrap_or_default(),
         // This flag concerns only data that a server has set aside.

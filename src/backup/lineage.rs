@@ -3,7 +3,8 @@
 //!
 //! - A backup *supersedes* another if it contains all the other's writes, or an operator has chosen it instead.
 //! - The *end* of a [timeline](crate::raft::timeline) is its last backup. An end is *open* if no other end supersedes it.
-//! - A backup's *point* is its position in its timeline. A point *reaches* itself and that timeline's earlier points.
+//! - A backup's *lineage* records the timelines that it descends from or replaces, and its *point*: its position in its own timeline. A
+//!   point *reaches* itself and that timeline's earlier points.
 //! - A restored cluster either *claims* the earlier cluster (declares itself its replacement), or is a mere *copy*.
 //! - A *family* is a cluster together with the clusters that it claims.
 //! - Two backups are *related* if they descend from the same bootstrap.
@@ -174,9 +175,8 @@ pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
 /// The backups between which an operator has to choose.
 fn candidates<'a>(backups: &'a [BackupInfo], all_ends: &[(&'a BackupInfo, &'a Lineage)]) -> Vec<&'a BackupInfo> {
     let is_open = |lineage: &Lineage| !all_ends.iter().any(|(_, end)| *end != lineage && end.supersedes(lineage));
-    // Like an end, any backup is open if no end supersedes it. An open backup is usually an end itself, but not always: backups without a
-    // timeline id may come from several bootstraps of one cluster id, and `all_ends` has only one end for them all. So the candidates are
-    // the open ends, plus the last backup of each timeline among the other open backups.
+    // The open ends are not enough. Backups without a timeline id may come from several bootstraps of one cluster id, and `all_ends` has
+    // only one end for them all. So also collect the other backups that no end supersedes, and add the last of each timeline.
     let is_end = |lineage: &Lineage| all_ends.iter().any(|(_, end)| *end == lineage);
     let open = readable(backups).filter(|(_, lineage)| is_open(lineage));
     let (open_ends, others): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));

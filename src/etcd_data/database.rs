@@ -88,7 +88,7 @@ impl EtcdSnapshot {
     /// [`finish`](Self::finish) verifies. The flag is ignored for a data directory, which has no checksum.
     ///
     /// # Errors
-    /// `Corrupt` if the file is damaged, `Io` if it cannot be read, and `Format` if a required checksum is missing.
+    /// `Corrupt` if the file is damaged, `Io` if it cannot be read, and `Format` if it has no bucket `key` or lacks a required checksum.
     pub fn open(path: &Path, verifies_checksum: bool) -> Result<EtcdSnapshot> {
         let database = path.join(DATABASE);
         let (path, verifies_checksum) = if path.is_dir() { (&*database, false) } else { (path, verifies_checksum) };

@@ -86,7 +86,7 @@ pub(crate) struct EtcdLog {
     committed: u64,
 }
 
-/// The WAL files in a directory, in order.
+/// The WAL files in a directory, in order. Leaves out `GUARD_NAME`, the empty file with which quorate keeps etcd out of its own log.
 pub(crate) fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths: Vec<_> = files::list_with_prefix(dir, "")?.into_iter().map(|(_, path)| path).collect();
     paths.retain(|path| path.extension().is_some_and(|ending| ending == "wal") && !path.ends_with(GUARD_NAME));
@@ -112,7 +112,7 @@ impl EtcdLog {
             Err(err) => Err(Error::io("open", &path, err)),
         };
         let files = segments(dir)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
-        // A copy of a data directory may link to the WAL of its running original. etcd holds a record lock on the last file.
+        // A copy of a data directory may link to the WAL of its running original. A running etcd holds an `fcntl` lock on the last file.
         if let Some((_, last)) = files.last()
             && matches!(fcntl_lock(last, FlockOperation::NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS))
         {
@@ -211,8 +211,8 @@ impl EtcdLog {
         self.files.first().and_then(|(path, _)| path.parent()).is_some_and(|own| files::resolved(own) == files::resolved(dir))
     }
 
-    /// Removes the entries that bootstrap the cluster, and passes them to `add`. They are the only entries of term 1, and are always
-    /// committed.
+    /// Removes the entries that bootstrap the cluster, passes them to `add`, and counts them as applied. They are the only entries of term
+    /// 1, and are always committed.
     ///
     /// # Errors
     /// As [`open`](Self::open).

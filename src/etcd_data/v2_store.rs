@@ -49,7 +49,8 @@ pub(super) struct V2Store {
 }
 
 impl V2Store {
-    /// Rebuilds the store as of the database's last entry, from the newest `.snap` file in `dir` that is intact.
+    /// Rebuilds the store as of the last entry of etcd's database: reads the newest intact `.snap` file in `dir`, and replays the later
+    /// changes from the WAL. `max_learners` is needed to skip the membership changes that etcd has rejected.
     ///
     /// # Errors
     /// `Corrupt` if there is no such file; `Format` if it is too large; `Io`.

@@ -18,7 +18,7 @@
 //! # Invariants
 //! - Requests are dispatched in arrival order, each once.
 //! - A request that is cancelled before dispatch is dropped.
-//! - A request's reserved bytes are released when it is answered or dropped.
+//! - A request may reserve its bytes against a limit before it is queued. They are released when it is answered or dropped.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -155,7 +155,8 @@ impl<T, R> Batcher<T, R> {
         self.free_bytes.clone().acquire_many_owned(bytes as u32).await
     }
 
-    /// Queues a request and returns the receiver for its response. `size` counts against [`BatchLimits::batch_size`].
+    /// Queues a request and returns the receiver for its response. `size` counts against [`BatchLimits::batch_size`]. `reserved` is the
+    /// permit from `reserve` or `try_reserve`, if any.
     ///
     /// # Errors
     /// `TooManyRequests`.

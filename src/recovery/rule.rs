@@ -4,7 +4,8 @@
 //! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks) (one is meant to replace the
 //!    other, or both to replace a third), or if they *list* each other: each has the other's address in `JOIN`, `initial-cluster` or its
 //!    membership. Any other cluster is a stranger, and has no effect. A cluster whose servers have
-//!    [restored it without an operator](rests_on_self_restore) is a stranger too, if it has its own list and its own backup store.
+//!    [restored it without an operator](rests_on_self_restore) is a stranger too, unless the two list each other, or its backups are in the
+//!    other cluster's backup store.
 //! 2. **Does one claim the other's place?** It does if it was restored or recovered to replace the other, and is then its *successor*. A
 //!    *fork*, its record of the earlier cluster, holds the claim. Only on a claim does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has a quorum if a majority of its voters runs, with or without a leader.
@@ -30,10 +31,10 @@
 //! | `has_majority` | the cluster has a quorum. Stays false if the cluster stopped for its successor while it had no quorum |
 //! | `has_recent_write` | the server has received a write since its process started, so its cluster has kept serving |
 //!
-//! In the functions below, the *keeper* is the copy of the data that would take the place of the other. A *rollback* is an operator's
-//! restore over a data directory of the earlier cluster. A *timeline* is a cluster's unbroken sequence of revisions. A fork names an
-//! earlier timeline, and the entry up to which the later timeline has all its writes. The fork's `consent` says which writes after that
-//! entry an operator has agreed to lose: none, the last ones before a disaster (`LostSuffix`), or `All`.
+//! In the functions below, the *keeper* is the side whose data would take the place of the other's. A *rollback* is an operator's restore
+//! over a data directory of the earlier cluster. A *timeline* is a cluster's unbroken sequence of revisions. A fork names an earlier
+//! timeline, and the entry up to which the later timeline has all its writes. The fork's `consent` says which writes after that entry an
+//! operator has agreed to lose: none, the last ones before a disaster (`LostSuffix`), or `All`.
 //!
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
@@ -50,7 +51,7 @@ use crate::raft::timeline::forks::{ForkKind, are_related, stated_family};
 #[cfg(test)]
 mod tests;
 
-/// The writes that are lost if one copy takes the place of another, from the least serious loss to the most.
+/// The writes that are lost if one side takes the place of another, from the least serious loss to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     None,
@@ -100,6 +101,7 @@ impl Meeting {
 
 /// The verdict for the server with the log summary `own`, which meets a server of another cluster.
 pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
+    // A cluster that has not served yet has no effect, and neither has a stranger.
     if !other.has_served() || !(meeting.are_listed_together || are_related(own.family(), other.family())) {
         return Verdict::Apart;
     }
@@ -297,9 +299,9 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let Some(write) = other.last_write else { return Loss::None };
 
     // Whether a log that ends at `end` has `write`. `rank` orders by term, then by index. In Raft, a log with a later term has all
-    // committed entries of earlier terms, but that no longer holds once machines have been rolled back. So a later term is not enough. If
-    // `write` is committed, the log must also reach its index. If it is not, it may be lost, but the log must reach the last entry that
-    // `other` has committed.
+    // committed entries of earlier terms, but that no longer holds once machines have been rolled back. So a later term is not enough. The
+    // log must also reach the index of `write`. An uncommitted write may be lost, so for such a write the log need only reach the last
+    // index that `other` has committed.
     let includes_write = |end: LogEnd| match end.term {
         // The term is unknown, as in a fork from an earlier release.
         0 => write.index <= end.index,

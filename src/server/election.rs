@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The keys are those of [`Session::election`](crate::client::Session::election) and `etcdctl elect`. Leases work as they do for
-//! [locks](super::lock), and the caveat about a waiter's key that is left behind applies to candidates too.
+//! [locks](super::lock), with the same caveat: if a candidate's member crashes, the candidate's key stays in the queue.
 //!
 //! # Invariants
 //! - Cancelling a waiting candidate removes its key from the queue. Leadership lasts until it is resigned or its lease expires.
@@ -29,7 +29,7 @@ use crate::proto::v3electionpb::{
 
 use super::lock::{lease_or_new, without_code};
 
-// These error texts are the same as etcd's.
+// These error texts are the same as etcd's. `without_code` converts errors to etcd's form, and uses the given text if the key is gone.
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
 const MISSING_LEADER: &str = "\"leader\" field must be provided";

@@ -189,7 +189,7 @@ fn fault(fields: &mut Fields) -> Result<Fault> {
     let delay = fields.seconds("delay_seconds")?;
     let ends_streams = fields.flag("end_streams")? == Some(true);
     // The first of these fields that is set decides the kind of the fault: `end_streams`, `lose_response`, `error`, `delay_seconds`. A
-    // delay also combines with `lose_response` and `error`, through `after` below.
+    // delay also combines with each of the other kinds, through `after` below.
     let fault = match (fields.flag("lose_response")?, error, delay) {
         (None | Some(false), Some(error), _) if ends_streams => Fault::end_streams(error),
         _ if ends_streams => return Err(Error::Config(r#""end_streams" needs "error", and excludes "lose_response""#.into())),

@@ -147,7 +147,7 @@ impl Route {
 }
 
 pub(super) fn to_json(descriptor: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    // Base64 turns three bytes into four.
+    // An estimate: base64 adds a third, and the rest is for field names and punctuation.
     let mut json = Vec::with_capacity(message.len() + message.len() / 2 + 128);
     let message = DynamicMessage::decode(descriptor, message).map_err(|err| unusable(&err))?;
     let options = SerializeOptions::new().use_proto_field_name(true);

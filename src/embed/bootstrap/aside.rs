@@ -66,7 +66,8 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str, node: N
     let mut time = after_newest.map_or(now, |next| next.max(now));
 
     // An interrupted call may have renamed only the log. The data must then get the same name, because the log is found by that name. Such
-    // a log is *unpaired*: it is newer than every copy in `dir`, and belongs to the node that owned the staged data.
+    // a log is *unpaired*: it is newer than every copy in `dir`, and belongs to the node that owned the staged data. That owner is named in
+    // the staged state file, or is `node` if that file is missing or unusable.
     if let Some(logs) = logs.filter(|logs| !logs.join(STAGING).exists()) {
         let owner = if_usable(state_file::read(&dir.join(STAGING)))?.flatten().map_or(node, |(owner, _)| owner);
         let is_unpaired = |time: &NaiveDateTime| Some(time) > older.last() && logs.join(name(time)).join(owner.to_string()).exists();
@@ -109,7 +110,8 @@ fn times_of_copies(root: &Path) -> Result<Vec<NaiveDateTime>> {
 /// # Errors
 /// `Io`.
 pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> Result<Vec<ServerDir>> {
-    // A restore moves the directory's former content to `old-<time>/`. It leaves a separate log where it was, so no `wal_dir` is given.
+    // A restore moves the directory's former content to `old-<time>/`. It leaves a separate log where it was, and the moved member records
+    // that location, so no `wal_dir` is needed.
     let restored_over = list_with_prefix(dir, OLD)?.into_iter();
     let mut servers: Vec<ServerDir> =
         restored_over.map(|(time, copy)| ServerDir { name: format!("{OLD}{time}"), path: copy.join(NODE_SERVER), wal_dir: None }).collect();

@@ -8,7 +8,7 @@
 //! of that record, and earlier releases must be able to reproduce the hash.
 //!
 //! # Invariants
-//! - The number is never above [`SERVERS_MAX`]. Within that limit, it is never below an explicit `KV_SERVERS`.
+//! - The desired number of servers is never above [`SERVERS_MAX`]. Within that limit, it is never below an explicit `KV_SERVERS`.
 //! - Voters that remain after `KV_SERVERS` was lowered count as surplus, and do not raise the target.
 
 use crate::proto::node::ServerTarget;
@@ -62,8 +62,8 @@ impl ServerSetting {
         (has_grown || has_reached_desired).then(|| self.target(voters, as_of))
     }
 
-    /// The first target of a recovered cluster, which any later target replaces. Its `is_recovering` flag makes the leader promote clients
-    /// until the cluster has this many servers, even without `KV_REPLACE_AFTER`.
+    /// The first target of a recovered cluster. Its `is_recovering` flag makes the leader promote clients until the cluster has this many
+    /// servers, even without `KV_REPLACE_AFTER`. Its log index is 0, so that any later target replaces it.
     pub fn after_recovery(self, servers: u32) -> ServerTarget {
         ServerTarget { is_recovering: true, ..self.target(servers as usize, 0) }
     }

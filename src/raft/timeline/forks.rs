@@ -6,7 +6,7 @@
 //!   of the claimed timeline an operator has agreed to lose: none, its last writes before a disaster (`LostSuffix`), or all.
 //! - An *ancestor* is a timeline whose state the later one began with. The *parent* is the most recent ancestor.
 //! - A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing.
-//! - A *family* is a cluster and those that it claims. Servers and backups of different families never affect each other.
+//! - A *family* is a cluster and those that it claims. A server never joins a cluster of another family by itself.
 //!
 //! # Example
 //! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its
@@ -91,8 +91,8 @@ impl Fork {
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
     }
 
-    /// Converts a claim of a cluster that is replaced without being continued, as in a second rollback. Suppose that B claims A, and C
-    /// replaces B but has none of B's writes. Then C claims A too, with the fork that this returns.
+    /// Passes this claim on to a cluster that replaces the claim's holder without continuing it, as in a second rollback. Suppose that B
+    /// claims A with this fork, and C replaces B but has none of B's writes. Then C claims A too, with the returned fork.
     ///
     /// Consent to lose all of A's writes carries over. Consent to lose only A's *suffix*, the writes that B lacked, does not, because C may
     /// lack more than that suffix.

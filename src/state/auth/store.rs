@@ -1,6 +1,7 @@
 //! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and returns the metadata entries that persist it.
-//! [`AuthStore::load`] reads these entries back. The `check_` functions authorize callers. A [`Caller`] carries the *auth revision*, a
-//! counter of changes, at which its credentials were checked. In this example, `[a, b)` is a range of keys and `{a}` is a single key:
+//! [`AuthStore::load`] reads these entries back. The `check_` functions authorize callers. The *auth revision* counts the changes. A
+//! [`Caller`] carries the one at which its credentials were checked. In this example, `[a, b)` is a range of keys and `{a}` is a single
+//! key:
 //!
 //! ```text
 //! user  alice: roles [ops]         role  ops: read [volumes/, volumes0), write {volumes/a}
@@ -539,8 +540,8 @@ impl AuthStore {
     }
 
     /// Checks that the caller's auth revision equals this store's: unlike in the permission checks, a higher one is refused too. Used after
-    /// a read whose permission was checked beforehand. A caller with revision 0, such as the host, has no credentials that could be
-    /// outdated.
+    /// a read, to detect that users or roles have changed meanwhile. A caller with revision 0, such as the host, has no credentials that
+    /// could be outdated.
     ///
     /// # Errors
     /// `InvalidAuthToken` (for a Txn without operations, no other check detects an invalid token); `AuthOldRevision`.
@@ -572,7 +573,7 @@ impl AuthStore {
         }
         caller.check_token()?;
         // Auth revisions start at 1, so 0 means that the caller has no credentials. A token that another program signed with revision 0 is
-        // treated the same way.
+        // treated the same way here, although `check_known` and `check_admin` accept it.
         if caller.revision == 0 {
             return Err(ApplyError::UserEmpty);
         }

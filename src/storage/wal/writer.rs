@@ -8,7 +8,7 @@
 //! - A *checkpoint* of the log's state begins each segment file's first frame.
 //! - A *mark*, appended when the writer is idle, confirms the last frame as durable.
 //! - The *committed id* identifies Raft's last committed entry. It is not a request: a frame or mark carries it.
-//! - The committed id's *version* grows with each save, and is 0 without an id.
+//! - The committed id's *version* grows with each call of `Wal::save_committed`, and is 0 without an id.
 //! - The *space thread* prepares the next segment.
 //! - To *publish* requests is to record in the shared state that they are durable, and where their entries are on disk.
 //!
@@ -256,8 +256,8 @@ impl LogWriter {
 
         self.buf.begin(self.position.segment.salt, MAX_FRAME_BYTES);
         if is_new_segment {
-            // The checkpoint holds the state before this frame. `writable_committed` returns no id while a request that was queued before
-            // the id was saved is unwritten; the checkpoint then repeats the id of the earlier frames.
+            // The checkpoint holds the state before this frame. The newest committed id may be written only after all requests that
+            // preceded it. Until then `writable_committed` returns no id, and the checkpoint repeats the id of the earlier frames.
             let (committed, version) = self.shared.lock().writable_committed(&self.taken);
             if committed.is_some() {
                 (self.position.written.committed, self.frame_committed) = (committed, version);
@@ -547,8 +547,8 @@ fn measured(
 
 /// Moves to the front each purge that affects none of the waiting entries and truncations. Returns whether the order has changed.
 ///
-/// It is safe to write such a purge before the entries that it overtakes. Whichever of those entries survive a crash, recovery finds a
-/// state that the log has been in.
+/// It is safe to write such a purge before the entries that it overtakes. Whichever of those entries survive a crash, the reopened log is
+/// in a state that it has been in before.
 fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
     // The lowest index that a waiting entry or truncation refers to. A purge below it affects none of them.
     let lowest = taken.iter().filter_map(|queued| match &queued.request {

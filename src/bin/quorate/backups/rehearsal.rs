@@ -13,7 +13,7 @@ use super::{CommandOutcome, reason, time, verdict};
 /// The exit code after a signal, as a shell reports SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
-/// Returns the report, and whether the check has passed. A failed restore is reported in the same way, and not as an `Err`.
+/// Returns the report, and whether the check has passed. A failed restore is a check that has not passed, and not an `Err`.
 pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) -> CommandOutcome {
     // The age counts from here, so that a long restore does not make the backup store look old.
     let began = SystemTime::now();
@@ -35,7 +35,8 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
         Err(error) => return Ok((verdict(&Err(reason(&error))), false)),
     };
 
-    // `current_at` is when the store last had all writes. In an idle cluster that is later than `saved`, because heartbeats count.
+    // `saved` is when the restored state was saved, and `current_at` when the store last had all writes. In an idle cluster `current_at` is
+    // later, because heartbeats advance it.
     let age = began.duration_since(current_at).unwrap_or_default();
     let too_old = max_age.filter(|max| age > *max);
     let too_old = too_old.map(|max| format!("the store was last up to date {} s ago, and --max-age is {max:?}", age.as_secs()));

@@ -59,7 +59,7 @@ impl LargeRevision {
         })
     }
 
-    /// Encodes the next events, until their size reaches `bytes` or the revision ends.
+    /// Encodes the next events, until their size reaches `bytes` or the revision ends. Unlike `measure`, it never pauses.
     ///
     /// # Errors
     /// A record cannot be read; `Unavailable` if the revision has been compacted.
