@@ -1,7 +1,8 @@
 //! The configuration of a server, as one typed [`Config`].
 //!
-//! The fields are named after etcd's flags and have its defaults, so etcd's documentation applies. The names are in snake case, with a unit
-//! suffix where the type does not imply one. Every error of [`Config::validate`] names the setting, its value, and what is valid.
+//! The fields are named after etcd's flags and have its defaults unless noted, so etcd's documentation applies. The names are in snake
+//! case, with a unit suffix where the type does not imply one. Every error of [`Config::validate`] names the setting, its value, and what
+//! is valid.
 //!
 //! ```
 //! use quorate::Config;
@@ -274,8 +275,8 @@ pub struct Config {
     /// them. Not an etcd setting. Default: none, and each buffer has a fixed limit.
     pub memory_limit: Option<usize>,
     /// The memory at which the process would be killed, in bytes. The member raises the NOSPACE alarm before keys, revisions and leases
-    /// fill that memory. This setting requires [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit;
-    /// without such a limit, the member only warns.
+    /// fill that memory. This setting requires [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit; if
+    /// the cgroup has none, the member only warns.
     pub memory_ceiling: Option<usize>,
     /// Maximum number of connections on all ports together; must be at least 64. Peers and health checks keep a share that clients cannot
     /// take. Not an etcd setting. Default: see [`Config::max_connections()`].

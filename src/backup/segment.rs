@@ -11,7 +11,7 @@
 //!     12      8  cluster id, u64
 //!     20      8  timeline id, u64
 //!     28      8  index of the first entry, u64
-//!     36      8  a revision that the store has reached after the last entry, i64
+//!     36      8  a lower bound of the revision after the last entry, i64
 //!     44      8  created at, u64: seconds since 1970
 //!     52      4  fingerprint of the entry before the first, u32; 0 if it is unknown
 //!     56      …  one or more entries: term u64, length u32, payload as in the Raft log

@@ -253,7 +253,7 @@ pub(super) fn sorted<T: Ord>(items: impl Iterator<Item = Parsed<T>>) -> Parsed<V
     Ok(items)
 }
 
-/// Returns a parser that maps a name in `choices` to its value. An empty name is accepted like any other, but the error does not list it.
+/// Returns a parser that maps a name in `choices` to its value. `choices` may have an empty name, which the error does not list.
 pub(super) fn one_of<T: Copy>(choices: &'static [(&str, T)]) -> impl Fn(&str) -> Parsed<T> {
     move |value| {
         let chosen = choices.iter().find(|(name, _)| *name == value).map(|(_, choice)| *choice);

@@ -100,7 +100,8 @@ impl RuntimeShutdown {
         (shutdown, unused.cancelled_owned().map(move |()| drop(announcer)))
     }
 
-    /// For a member's runtime, which shuts down only after `token` is cancelled and the member's files are closed.
+    /// For a member's runtime: cancelling `token` is the announcement. The runtime shuts down only later, once the member's files are
+    /// closed.
     pub fn announced_by(token: CancellationToken) -> RuntimeShutdown {
         RuntimeShutdown { announced: token, polling: Arc::default(), _in_use: None }
     }

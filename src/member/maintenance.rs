@@ -74,7 +74,7 @@ pub(super) struct Maintenance {
     pub reads: Arc<ReadIndex>,
     pub background: Arc<BackgroundWriter>,
     pub fitness: Arc<Fitness>,
-    /// Whether this member has exceeded its quota since it started.
+    /// Whether this member has exceeded its quota since it started. Reaching the bound on memory does not count.
     pub has_raised_alarm: AtomicBool,
     pub memory: StateBound,
 }
@@ -124,7 +124,7 @@ impl Maintenance {
         self.ctx.store().revisions().1 > *self.background.compacted().borrow()
     }
 
-    /// The usage as a fraction of the quota or of the bound on memory, whichever fraction is higher.
+    /// The usage as a fraction of the quota or of the bound on memory (`memory::count`), whichever fraction is higher.
     fn fill(&self) -> f64 {
         let of_quota = self.ctx.options.quota_bytes.map_or(0.0, |quota| self.ctx.store().history().live_bytes() as f64 / quota as f64);
         of_quota.max(memory::count(&self.ctx))

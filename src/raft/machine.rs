@@ -111,7 +111,7 @@ pub(crate) struct StateMachine {
     pub transfers: Arc<SnapshotTransfers>,
 }
 
-/// A store that was replaced. Dropping it may be slow.
+/// A store that was replaced, with its leases if they were replaced too. Dropping either may be slow.
 pub(crate) struct RetiredStore {
     store: Arc<Store>,
     _leases: Option<Lessor>,
@@ -240,7 +240,7 @@ impl StateMachine {
         Ok(PreparedState { store, loaded })
     }
 
-    /// Replaces the state with a state from a later position in the same log. Must be called between two entries.
+    /// Replaces the state with another state of the same log, which the caller has found recent enough. Must be called between two entries.
     pub(super) fn replace(&self, prepared: PreparedState) {
         let PreparedState { store, loaded } = prepared;
         let LoadedState { lessor, alarms, auth, members, cluster_version, position, .. } = loaded;
@@ -344,8 +344,8 @@ impl StateMachine {
     }
 
     /// The newest entry whose effects a reader may have seen: this member has begun to apply it, or has announced its commit to another
-    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen a later entry.
-    /// The leader therefore uses the exposed entry as the read index.
+    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen an entry after
+    /// the exposed one. The leader therefore uses the exposed entry as the read index.
     pub fn exposed(&self) -> Option<LogId> {
         self.applied_log_id().max(*lock(&self.exposed))
     }

@@ -54,7 +54,8 @@ pub struct RecoverySide {
     pub index: u64,
     /// Whether it has writes that another side lacks.
     pub has_own_writes: bool,
-    /// The revisions that this side has written since it diverged from the other sides, if known. Each revision is one write.
+    /// The revisions that this side has written since it diverged from the other sides; `None` if there are none, or they are unknown. Each
+    /// revision is one write.
     pub own_revisions: Option<RangeInclusive<i64>>,
     /// Whether the side may have writes beyond `own_revisions`: log entries that it has not applied, or writes inherited from an earlier
     /// cluster.
@@ -101,7 +102,7 @@ impl Outline {
 }
 
 impl Plan {
-    /// Starts watching the backup store for activity of the clusters that the plan assumes have stopped.
+    /// Returns a `Watch`, with which the caller can poll the backup store for activity of the clusters that the plan assumes have stopped.
     pub fn watch(&self) -> Watch {
         Watch::new(self.choice.as_ref().map_or(&[], |choice| &choice.resolution.watermarks))
     }
@@ -137,8 +138,9 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let last_fork = forks.filter(|fork| fork.cluster_id == own.cluster_id).max_by_key(|fork| (fork.revision, fork.is_ancestor));
     let last_shared = last_fork.map_or(0, |fork| fork.revision).max(own.first_revision);
-    // Revision 0 means "unknown". The start is unknown if neither a fork nor the first revision gives one. It is also unknown if the later
-    // timeline began with the state at the last fork (`is_ancestor`), but that fork has no revision.
+    // Revision 0 means "unknown". The start is unknown if neither a fork nor the first revision gives one. It is also unknown if the last
+    // fork has no revision, but has `is_ancestor` set: the later timeline began with the state at that fork, so the two sides share all
+    // revisions up to an unknown one.
     let is_start_known = last_shared > 0 && last_fork.is_none_or(|fork| fork.revision > 0 || !fork.is_ancestor);
     let revision = own.revision.max(head.revision);
     let is_range_known = is_start_known && revision > last_shared && !others().any(|other| other.shares_timeline(own));

@@ -374,7 +374,7 @@ impl TestCluster {
     /// Stops all members, calls `between`, and starts the members that the caller has marked with [`Slot::listen`].
     async fn restart(&self, slots: &mut [Slot], between: impl FnOnce(&mut [Slot])) -> Result<()> {
         // Tokens are only in the members' memory. Carry `root`'s over, so that its clients need not log in again. A stored token is its
-        // hash, with the log index of its login. Their expiry is measured on the members' clock, because the test may have paused its own.
+        // hash, with the log index of its login. The tokens expire by the members' clock, because the test may have paused its own clock.
         let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, self.on_members_clock(|| member.machine.expiry_time()));
         let tokens: Vec<_> =
             self.all_running().into_iter().flat_map(|member| tokens_of(member).into_iter().take(KEPT_TOKENS_MAX)).collect();
@@ -458,7 +458,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Stops the server at once.
+    /// Stops the server at once. Also closes the client port, unless [`keep_clients`](Self::keep_clients) was called.
     async fn stop(&mut self) {
         self.client_port.close().await;
         if let Some(server) = self.server.take() {

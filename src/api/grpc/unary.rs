@@ -20,7 +20,8 @@ use crate::budget::memory::Buffer;
 use crate::runtime::environment;
 use crate::telemetry::metrics::InFlight;
 
-/// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
+/// Responses up to this size are encoded without waiting for memory, and are handed to h2 at once if the peer's window allows. Larger ones
+/// are sent in chunks as the peer reads. A request above this size counts as large too.
 const DIRECT_MAX: usize = 64 << 10;
 
 /// Responses up to this size are encoded on the connection's thread, which takes a few milliseconds.

@@ -16,7 +16,8 @@
 //! - `bound`: the node belongs to a cluster, whose first servers were the `founders`. `as_of` is the index of a Raft entry at which
 //!   `servers` was current, or 0 if `servers` are the founders.
 //! - `enlisted`: the node is a client that was promoted to a server. In place of `role` it has `member`, its member id; `of`, the cluster's
-//!   id in Raft; and `since`, the index of a Raft entry at which it is a member.
+//!   id in Raft, as opposed to the id in `cluster` that the bootstrap has chosen; and `since`, the index of a Raft entry at which it is a
+//!   member.
 //! - `removed`: an operator has removed the node.
 //!
 //! Only `enlisted` is written in format 2; all other states are written in format 1. Every release since 0.1.0 reads both formats.

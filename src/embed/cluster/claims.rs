@@ -1,10 +1,10 @@
 //! Blocks this cluster's writes while a server of an older cluster without a quorum is heard from. Pure logic, with the time as an
 //! argument.
 //!
-//! A server of an older cluster with the same `JOIN` may be the last survivor of the real store, or a machine that was forgotten. This
-//! cluster cannot tell which, so it refuses writes only while it keeps hearing from that server. Such a temporary block is a *claim*; it is
-//! unrelated to a successor's claim in a [recovery](crate::recovery). Nodes pass claims on in their reports, because the server may reach
-//! only some of them.
+//! A server of an older cluster with the same `JOIN` (the configured list of nodes) may be the last survivor of the real store, or a
+//! machine that was forgotten. This cluster cannot tell which, so it refuses writes only while it keeps hearing from that server. Such a
+//! temporary block is a *claim*; it is unrelated to a successor's claim in a [recovery](crate::recovery). Nodes pass claims on in their
+//! reports, because the server may reach only some of them.
 //!
 //! An older cluster with a quorum makes no claim. It is stored in the [cluster record](super::record), and its block does not expire. An
 //! operator ends either kind of block by *dismissing* the older cluster with `quorate node resume`.

@@ -31,15 +31,15 @@ impl History {
         let mut last: Option<Revision> = None;
         let mut digests: Vec<u64> = writer.metas.iter().map(|(key, crc)| block::digest_of(&Key::Meta(key).encode(), *crc)).collect();
 
-        // `subtracted` holds the records that were marked dead while in the tail, and so were subtracted from `live_records` and
-        // `live_bytes` at once. Such a record may since have reached a block whose bitmap lacks the mark. It is then live in its block but
-        // not in those counters, and the `uncounted_` sums make up the difference.
+        // `dead` is the tail's list of dead records. `subtracted` holds those that were marked dead while in the tail, and so were
+        // subtracted from `live_records` and `live_bytes` at once. Such a record may since have reached a block whose bitmap lacks the
+        // mark. It is then live in its block but not in those counters, and the `uncounted_` sums make up the difference.
         let (_, _, dead) = lock(&self.tail).check();
         let subtracted: BTreeSet<Revision> = dead.iter().filter(|dead| dead.was_in_tail).map(|dead| dead.rev).collect();
         let mut uncounted_records = 0;
         let mut uncounted_bytes = 0;
 
-        // Recompute each slot, and the totals, from the blocks themselves.
+        // Recompute each slot, and the totals, from the blocks themselves. `false` keeps the blocks out of the cache.
         for (first, meta) in &slots {
             let block = self.fetch(*first, meta, false).expect("the block can be read").expect("no other writer moves blocks");
             digests.extend([block::digest_of(&Key::Block(*first).encode(), meta.crc), block::dead_digest(*first, meta.dead)]);

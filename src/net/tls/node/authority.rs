@@ -118,7 +118,7 @@ impl PublicKeyData for PublicKey<'_> {
 
 /// Issues a certificate with a CA's key. The common name is the id of the node or the credentials, with a suffix if they are read-only.
 ///
-/// `subject.server` is set only for a server, and holds its member id, which becomes the organizational unit, and its host. Other
+/// A server's certificate also names its member id, as the organizational unit, and its host; both come from `subject.server`. Other
 /// certificates are valid only for localhost, so that etcd's clients accept no other node at a server's host.
 ///
 /// # Errors
