@@ -24,14 +24,16 @@ pub(super) const REVISION_MAX: i64 = i64::MAX / 2;
 /// The file in which a restored member keeps its first revision, for the case that its state becomes unreadable.
 const RESTORED_AT: &str = "restored-at";
 
-/// Returns the restored cluster's first revision, which is normally `backup + bump`. A bump of 0 keeps the backup's revision.
+/// Returns the restored cluster's first revision, which is normally `backup + bump`. A bump of 0 keeps the backup's revision, whatever
+/// `known` is.
 ///
-/// The result must exceed the highest `known` revision by a margin: half of the bump or half of the default bump, [`BUMP_REVISION`],
-/// whichever is less. If `backup + bump` does not, a member that `is_restored_alone` uses `known + bump` instead.
+/// With any other bump, the result must exceed the highest `known` revision by a margin: half of the bump or half of the default bump,
+/// [`BUMP_REVISION`], whichever is less. If `backup + bump` does not, the result is `known + bump`, provided that `is_restored_alone`:
+/// there is no separately restored member that would have to arrive at the same revision.
 ///
 /// # Errors
-/// `Config` if the revision is too large, or if the margin is too small and the member is one of several. Each member may know different
-/// revisions, so the operator has to give all of them a larger bump.
+/// `Config` if the revision is too large, or if `backup + bump` misses the margin and the member is not restored alone. Each member may
+/// know different revisions, so the operator has to give all of them a larger bump.
 pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_restored_alone: bool) -> Result<i64> {
     let above = |base: i64| {
         let revision = base.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);

@@ -1,7 +1,7 @@
 //! The client's calls for the status of members and of the cluster, for alarms, and for the upkeep of the storage.
 //!
 //! The `last_*` methods make no request. They ask the member in this process if there is one, even while it is unhealthy and calls bypass
-//! it. If that member is gone, `inspect` falls back to its last known values.
+//! it. If that member has shut down, they return its last known values. A remote client returns the last response that it has received.
 
 use super::Client;
 use super::backend::Target;

@@ -264,7 +264,8 @@ impl CorruptionChecker {
                 open = OpenMismatches::default();
             }
 
-            // Check the newest hash first, and stop at the first hash that all members have, because a divergence persists in later hashes.
+            // A divergence persists in later hashes, so the newest hash that all members have covers the older ones too. Go from the newest
+            // to the oldest, and stop at that hash.
             let found = self.ctx.store().compaction_hashes();
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
                 let comparison = self.compare(own, HashSource::Compaction(own.hashed), COMPARE_TIMEOUT).await;
@@ -388,8 +389,8 @@ impl CorruptionChecker {
     async fn compare(&self, own: KvHash, source: HashSource, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
-        // `exposed` is at least the newest entry that this member has begun to apply. So any member that has applied that entry must have
-        // reached the hashed revision.
+        // The `exposed` entry is no older than any entry that this member has begun to apply, and so no older than the one that created the
+        // hashed revision. Any member that has applied it must have reached that revision.
         let index = self.ctx.machine.exposed().map_or(0, |id| id.index);
         let asked = others.map(|(&id, member)| async move {
             let client = self.ctx.network.client(id, member);

@@ -11,9 +11,10 @@
 //! ```
 //!
 //! # Invariants
-//! - A member whose log was outside its data directory never starts with an empty log, and no member replays another member's log. The
-//!   error explains which files to move.
-//! - Directories written by the first release have neither `wal-dir` nor `owner`; both files are created at the next start.
+//! - If a member's log was outside its data directory and is missing, the member refuses to start, rather than begin an empty log. No
+//!   member replays another member's log. The errors explain which files to move.
+//! - Directories written by the first release have neither `wal-dir` nor `owner`; for a log outside the default directory, both files are
+//!   created at the next start.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;

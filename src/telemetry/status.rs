@@ -1,6 +1,7 @@
 //! The health model: a snapshot of facts, the conclusions that pure functions draw from it, and the status page. There are two kinds of
 //! conclusion. An *obstacle* is a reason why this process fails a health check. A *problem* is a finding for the operator, with a remedy.
-//! A [`Cause`] is a reason why a server is *unfit* to lead.
+//! Among the facts is the [`Cause`] for which a server is *unfit* to lead. The members' protocol calls that a problem too, hence the field
+//! `ServerAnswer::problem`.
 //!
 //! ```text
 //! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, log lines about leader changes

@@ -3,7 +3,7 @@
 //! The node's address is the source address that the system would use to reach another node. Detecting it sends no packets, but host names
 //! must be resolved first. Detection runs at startup, without blocking the node's thread, and again if the machine loses the address.
 //!
-//! The first row that yields an address applies. A route stands for its source address:
+//! The first row that yields an address applies. "The route to X" stands for the source address that the system would use to reach X:
 //!
 //! ```text
 //! address                                           condition
@@ -55,7 +55,8 @@ pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState
     let ip = match config.advertised_ip() {
         Ok(ip) => ip,
         Err(_) => {
-            // `own` is this node's entry among the servers and founders of its cluster. `known` is that cluster, if it has joined one.
+            // The first row of the table in the module docs yields no address, so resolve the names. `known` is the cluster that this node
+            // has joined, if any, and `own` is its entry among that cluster's servers and founders.
             let before = state.own(node).and_then(|own| own.peer_url.parse::<Url>().ok()?.listen_ip());
             tokio::select! {
                 biased;

@@ -41,7 +41,7 @@
 //! # Caveats
 //! - Only the servers that saw a promotion fail remember the failure, and only until they stop. So another leader may try the same client
 //!   again.
-//! - A server that returns after a client was promoted in its place is still replaced. It keeps voting until that client votes.
+//! - A server that returns after a client was promoted in its place is still replaced. The server keeps its vote until that client votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,7 +69,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// How long a recovered cluster waits before it promotes clients. In that time its nodes join, so that the best of them can be chosen.
 const RECOVERY_DELAY: Duration = Duration::from_secs(2);
 
-/// The pause after each step, unless the step was postponed.
+/// The pause after each step. A postponed step gets `REFUSAL_PAUSE` instead.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pause after a step was refused for now (`Outcome::Postponed`).
@@ -372,8 +372,8 @@ impl<'a> Planner<'a> {
         let replacement = self.replacement_on_machine(silent);
         let cause = if replacement.is_some() { "has lost its data" } else { "does not answer" };
 
-        // Prefer the node on the server's machine. An untried client comes first only if that node's promotion has failed before, and the
-        // server is due for replacement anyway.
+        // Prefer the node on the server's machine. Pass it over only if it has an obstacle, or if all of these hold: its promotion has
+        // failed before, the server is overdue for replacement, and the best client has had no failure.
         let has_failed = |client: &ObservedClient| self.reconciler.failures.get(self.now, client.who.node).times > 0;
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         let has_untried = is_overdue && self.best_clients(1).iter().any(|client| !has_failed(client));
@@ -459,7 +459,8 @@ impl<'a> Planner<'a> {
             next_move(&placements, &candidates, |server| servers[server].is_supervised).map(|(from, to)| (servers[from], clients[to]))
         };
 
-        // A move is reported as soon as it is possible, and made only once all servers and the client have been up for `settle`.
+        // A move is reported as soon as it is possible. It is made only once all servers have been up for `settle`, and is then chosen anew
+        // among the clients that have been up as long.
         let (server, client) = best_move(Duration::ZERO)?;
         let plan = in_progress(format!("server {} is due to move to {}", server.label(), client.who.name));
         // `SETTLE_TIME`, or `replace_after` if that is shorter.
@@ -497,7 +498,8 @@ impl<'a> Planner<'a> {
     fn obstacle(&self, client: &ObservedClient) -> Option<String> {
         let address = host_port(&client.who.peer_url);
         let backoff = self.reconciler.failures.get(self.now, client.who.node).remaining;
-        // `is_listed` means that the client answers at an entry of `JOIN`. This server's `replace_after` then suffices as consent.
+        // A client is promoted automatically only with consent. It either gives that itself (`accepts_promotion`), or it answers at an
+        // entry of `JOIN` (`is_listed`) and this server has `replace_after` set.
         let is_willing = client.accepts_promotion || (client.is_listed && self.desired.replace_after.is_some());
 
         if !client.placement.is_eligible {

@@ -10,9 +10,9 @@
 //!   0000000009             the active file, to which values are appended
 //! ```
 //!
-//! A file without live values is removed. In the other files, deleted values remain as *waste*. If the total waste exceeds about half of
-//! the live bytes, the live values are moved out of the emptiest file. They are taken from the file's end, so that the file can be
-//! truncated step by step.
+//! A file without live values is removed. In the other files, deleted values remain as *waste*. The total waste may reach about half of the
+//! live bytes, or less if the disk is filling up. Beyond that, the [`Ledger`] plans to move the live values out of the emptiest file. They
+//! are taken from the file's end, so that the file can be truncated step by step.
 //!
 //! # Invariants
 //! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.

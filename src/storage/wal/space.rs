@@ -7,8 +7,8 @@
 //! step leaves a valid directory, for two reasons. A file gets its segment's name only when it is complete and durable. And a purged
 //! segment is durably renamed before its content changes.
 //!
-//! The first three segments have 1, 4 and 16 MiB, and later ones 64 MiB. They are smaller on a disk without room for two of them. The very
-//! first segment is written by [`create_first`], when a new log is opened.
+//! The first three segments have 1, 4 and 16 MiB, and later ones 64 MiB. A segment is made smaller if it would leave less free space than a
+//! full-size segment takes. The very first segment is written by [`create_first`], when a new log is opened.
 
 use super::disk::{Disk, DiskFile};
 use super::frame::{SEGMENT_HEADER_LEN, SegmentHeader};
@@ -27,8 +27,8 @@ pub(super) const NEW_NAME: &str = "new.tmp";
 /// Bytes of zeros written between syncs: large enough to be fast, but small enough not to delay a concurrent frame sync for long.
 const ZERO_CHUNK: u64 = 1 << 20;
 
-/// If the disk has no room for two full segments, smaller segments are created, down to the usual size divided by this number. The
-/// remaining space is left for the state, which must be written before the log can be purged.
+/// On a nearly full disk, smaller segments are created, down to the usual size divided by this number. The remaining space is left for the
+/// state, which must be written before the log can be purged.
 pub(super) const MIN_SEGMENT_DIVISOR: u64 = 8;
 
 /// Segments below this size are cheap to zero, so their preparation never waits for a spare.
@@ -156,7 +156,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 }
 
 /// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. There is no delay if a
-/// request waits for the next segment, or if the last preparation has failed.
+/// spare exists already, a request waits for the next segment, or the last preparation has failed.
 ///
 /// The delay ends when a quarter of the current segment is written, as measured by the bytes left in it, `state.room`. If the disk then
 /// turns out to be full, the rest of the segment still has room for everything that a member has in flight.
@@ -224,7 +224,7 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
 
 /// The reason that a task failed.
 enum SpaceFailure {
-    /// There is too little space, or there are too few file descriptors. The task may succeed later.
+    /// The task may succeed later: space, file descriptors or memory ran out, or a purged segment could not be renamed or removed.
     Temporary(Error),
     /// The disk cannot be trusted any more.
     Final(Error),
@@ -235,8 +235,8 @@ enum SpaceFailure {
 type SpaceResult<T> = std::result::Result<T, SpaceFailure>;
 
 /// Classifies the error of an operation on the file `name`, or on the directory if `name` is empty. An error of the directory is always
-/// final, because it comes from a sync, and a failed sync must never be retried. An error of a file is temporary if space, descriptors or
-/// memory ran out. That holds even for a sync, because the retry writes a new file.
+/// final: it comes from a sync, which must not be repeated after a failure. An error of a file is temporary if space, descriptors or memory
+/// ran out. That includes a failed sync of the file, because the retry writes a new file instead of repeating the sync.
 fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
     let path = disk.path(name);
     let is_directory = name.is_empty();

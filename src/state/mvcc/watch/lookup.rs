@@ -39,7 +39,7 @@ const SHARED_REVISIONS_MAX: usize = 4096;
 /// The amount of work that a stream may spend on its next lookup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Credit {
-    /// The credit, in records: the records that the last lookup has avoided scanning, plus the unneeded records that were scanned since.
+    /// The credit, in records: an estimate of those that the last lookup has skipped, plus the unneeded records that were scanned since.
     records: usize,
     /// The credit that is needed before the next lookup is tried. After a lookup has run out of credit, the next one waits until the credit
     /// has doubled, so all failed lookups together cost at most twice as much as the last.
@@ -73,7 +73,8 @@ impl Credit {
         if self.records < self.required {
             return None;
         }
-        // Raise the requirement now, in case the lookup runs out of credit. If the lookup succeeds, the caller replaces the whole `Credit`.
+        // Raise the requirement now, in case the lookup runs out of credit. If the lookup succeeds, the caller starts a new `Credit`, which
+        // resets the requirement.
         self.required = self.records.saturating_mul(2);
 
         // The budget is in index entries. Finding the start of a range costs as much as scanning one record.
@@ -110,8 +111,8 @@ impl Writes {
         Writes { revisions: Vec::new(), upto, limit: limit.max(1), trimmed: 0 }
     }
 
-    /// Adds ascending revisions up to `upto`. If `ascending` alone has more than `limit`, lowers `upto` to the first revision beyond the
-    /// limit, because `trim` would drop all later ones anyway.
+    /// Adds revisions from `ascending`, up to `upto`. If this call alone adds more than `limit`, it lowers `upto` to the main revision of
+    /// the first one beyond the limit, because `trim` would drop all later ones anyway.
     fn extend(&mut self, ascending: impl Iterator<Item = Revision>) {
         for (before, revision) in ascending.enumerate() {
             if revision.main > self.upto {
