@@ -32,8 +32,8 @@ pub(super) struct Connected {
 }
 
 impl Connected {
-    /// Connects to each address of each URL. Returns two parallel lists: the URL of each of the [best](best_of) outcomes, and those
-    /// outcomes.
+    /// Connects to each address of each URL, and keeps each URL's [best](best_of) outcomes. Returns two parallel lists, the URLs and the
+    /// outcomes, so a URL may occur several times.
     async fn to_all<'a>(client: &Client, urls: &'a [Url]) -> (Vec<&'a Url>, Vec<Result<Connected, String>>) {
         let to_addresses = async |url| {
             let outcomes = join_few(Destination::all_of(url).await.into_iter().map(|destination| Connected::to(client, destination))).await;
@@ -225,7 +225,7 @@ struct Search {
 impl Search {
     async fn try_urls(&mut self, client: &Client, urls: &[Url]) -> Result<()> {
         let (urls, outcomes) = Connected::to_all(client, urls).await;
-        // The first URLs that answer determine the cluster.
+        // The first call that gets answers chooses the largest cluster among them. Later calls keep that cluster.
         let cluster_id = match self.found.values().next() {
             Some(member) => Some(member.header.cluster_id),
             None => largest_cluster(&outcomes)?,

@@ -79,7 +79,7 @@ impl EtcdLogWriter {
         self.last
     }
 
-    /// Appends an entry that is not known to be committed. An entry without data has no effect.
+    /// Appends an entry that is not known to be committed. If `data` is empty, etcd applies the entry as a no-op.
     ///
     /// # Errors
     /// `Io`.

@@ -1,9 +1,9 @@
 //! Schedules the history reads of streams with lagging watches.
 //!
 //! A lagging stream reads the history in steps. The events of each step are then sent by a thread that also serves other requests. If a
-//! hundred streams read at once, a put would wait behind a hundred responses at each stage of its processing, so steps are read one at a
-//! time. Each *turn* reads the oldest step, and any overdue ones. Between turns, the queue yields, so that streams on the member's own
-//! thread can send. It does not wait for those on other threads.
+//! hundred streams read at once, a put would wait behind a hundred responses at each stage of its processing, so the steps take *turns*.
+//! Each turn reads only the oldest step, and any overdue ones (see below). Between turns, the queue yields, so that streams on the member's
+//! own thread can send. It does not wait for streams on other threads.
 //!
 //! ```text
 //! queue a b c     read a | send a, other requests | read b | send b, other requests | ...

@@ -419,7 +419,7 @@ impl MemberContext {
 
     /// Waits for a future until `limit` elapses or the member stops.
     ///
-    /// Creates no timer once the member has stopped, because the runtime may be gone by then.
+    /// Does not poll its timer once the member has stopped, because the runtime may be gone by then.
     ///
     /// # Errors
     /// `Timeout` and `Stopped`.
@@ -479,8 +479,8 @@ impl MemberContext {
     pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
         let commit = async {
             // The commit is passed to Raft as an AppendEntries request without entries, as if the leader had sent it. That is safe if the
-            // current leader wrote the entry, because Raft commits only as far as the local log is known to match that leader's log. A
-            // `committed` vote is one whose candidate has been elected.
+            // current leader wrote the entry, because Raft commits only as far as the local log is known to match that leader's log. Unlike
+            // the argument `committed`, `vote.committed` means that the vote's candidate has been elected.
             let is_from_leader =
                 |vote: &Vote| vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id();
             // Skip it if the local log is far behind, or if another caller has already passed on this index.

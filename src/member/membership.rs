@@ -23,7 +23,8 @@
 //!     one of them has the log.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
-//! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
+//! - Without a leader, a change waits for one. With `strict_reconfig`, it is rejected immediately unless [a quorum is up](quorum), or the
+//!   change adds servers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -489,7 +490,7 @@ impl ClusterMembership {
         (now.membership_config.membership().get_joint_config().clone(), is_committed)
     }
 
-    /// Waits until this member's latest membership is joint. If `is_committed` is set, waits for the committed membership instead.
+    /// Waits until this member's latest membership is joint. With `is_committed`, waits until the committed one is joint.
     #[cfg(feature = "simulation")]
     pub async fn until_joint(&self, is_committed: bool) {
         let mut metrics = self.ctx.raft.metrics();

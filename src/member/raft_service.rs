@@ -113,8 +113,8 @@ impl RaftService {
         Ok(Appending(&self.appending_bytes, len))
     }
 
-    /// Refuses puts if the disk is full and the cluster does not need this member to commit. That keeps the disk's reserved space for the
-    /// deletes and compactions that free space.
+    /// Refuses puts beyond [`LATE_PUT_BYTES_MAX`] if the disk is full and the cluster does not need this member to commit. That keeps the
+    /// disk's reserved space for the deletes and compactions that free space.
     fn protect_reserve(&self, request: &AppendRequest) -> Result<()> {
         if !self.fitness.is_disk_full() {
             self.late_put_bytes.store(0, Ordering::Relaxed);
@@ -131,7 +131,8 @@ impl RaftService {
             late_bytes = late_bytes.saturating_add(bytes);
 
             // `request.committed` is `None` if the leader reports no commit, and `None` is less than any index. `may_refuse_puts` says
-            // whether the other voters form a quorum without this member; which of them count depends on `is_committed`.
+            // whether the other voters form a quorum without this member; a voter with a full disk can count only if the puts are already
+            // committed.
             let is_committed = entry.id.map(|id| id.index) <= request.committed.map(|id| id.index);
             if bytes > 0 && late_bytes > LATE_PUT_BYTES_MAX && self.fitness.may_refuse_puts(is_committed) {
                 return Err(ApplyError::NoSpace.into());

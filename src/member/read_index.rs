@@ -84,8 +84,8 @@ impl ReadIndex {
         confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))
     }
 
-    /// Confirms all waiting reads, one round per batch. On a slow link the batcher starts further rounds before the first has ended, at
-    /// intervals that it derives from the round trip.
+    /// Confirms all waiting reads, one round per batch. Normally one round runs at a time (`LIMITS.in_flight`). On a slow link the batcher
+    /// starts extra rounds meanwhile, at intervals that it derives from the round trip.
     pub(super) async fn run(self: Arc<Self>) {
         let mut rounds = FuturesUnordered::new();
         loop {

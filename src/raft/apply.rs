@@ -19,8 +19,8 @@
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault: the member replaces its state or stops, because it would otherwise diverge. The one exception to determinism is a
 //!   lease grant proposed by an earlier release: see [`TTL_IS_FINAL`]. A large response exists only at the member that has claimed it.
-//! - The store calls neither the watchers nor the lessor, which tracks the leases and their keys. Both are updated here, after the commit
-//!   and before the response.
+//! - The store calls neither the watchers nor the lessor, which tracks the leases and their keys. Both are updated here, after the store
+//!   has finished a command's write and before the response.
 //! - The lessor's lock may be taken while the store's writer is held, but never the other way round.
 
 use std::panic::AssertUnwindSafe;
@@ -130,8 +130,8 @@ impl StateMachine {
                 break;
             }
 
-            // The tally also counts the pairs that this member leaves out of a response claimed elsewhere, so that the outcomes are the
-            // same on every member and in every replay.
+            // The tally also counts the pairs that this member leaves out of a response claimed elsewhere, so that every member and every
+            // replay refuses the same commands.
             let is_full = tally.pair_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
             let outcome = if is_full && reads(command) { Err(ApplyError::TooManyRequests) } else { apply(command, &mut tally)? };
 

@@ -33,7 +33,7 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
-    /// Checks that the path of a directory still leads to this lock's file.
+    /// Checks that the file `LOCK` in `dir` is still the one that is locked.
     ///
     /// # Errors
     /// `Failed`.
@@ -282,8 +282,8 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     if_existing(fs::remove_dir_all(path)).map_err(|err| Error::io("remove", path, err))
 }
 
-/// The free space in bytes of the file system that contains `path`; `u64::MAX` if unknown. Some file systems, such as ramfs and many that
-/// use FUSE, report a size of zero.
+/// The free space in bytes of the file system that contains `path`; `u64::MAX` if unknown. That includes file systems that report a total
+/// size of zero, such as ramfs and many that use FUSE.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     let stat = retry_on_intr(|| rustix::fs::statvfs(path)).ok().filter(|stat| stat.f_blocks > 0);
     stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))

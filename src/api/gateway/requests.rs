@@ -51,8 +51,8 @@ impl Requests {
         let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
-                // An upload already has its memory. Any other value may still be refused here, based on its plain size. The `resize` to the
-                // full charge cannot fail.
+                // An upload already has its memory. Any other value is refused here if there is no memory for one copy of it. The `resize`
+                // to all `COPIES` cannot fail.
                 let mut charge = match charge {
                     Some(charge) if is_admitted => charge,
                     _ => self.usage.charge_request(value.len())?,
@@ -93,7 +93,7 @@ impl Requests {
             // The body has ended. That completes a top-level number; any other incomplete value is an error.
             let Some(frame) = frame else { return self.values.last().map_err(Status::invalid_argument) };
             let frame = frame.map_err(|err| Status::invalid_argument(err.to_string()))?;
-            // Any other frame holds trailers, which are ignored.
+            // A frame without data holds trailers, which are ignored.
             if let Ok(data) = frame.into_data() {
                 self.usage.note_moved(if is_admitted { data.len() } else { 0 });
                 self.values.push(&data);

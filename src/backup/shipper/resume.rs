@@ -172,9 +172,9 @@ fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKe
         None => false,
     };
 
-    // The chain is broken if its end is unreadable, or if `last` lies beyond that end. An unbroken chain is continued if it is usable and
-    // reaches the end of the timeline. If not, a new base supersedes it, and the shipper fills the gap between the two. After a broken
-    // chain, no gap is filled.
+    // The chain is *broken* if its end is unreadable, or if `last` lies beyond that end, so that a segment in between is missing. An
+    // unbroken chain is continued if it is usable and reaches the end of the timeline. If not, a new base supersedes it, and the shipper
+    // fills the gap between the two. After a broken chain, no gap is filled.
     let unbroken = chain.filter(|chain| !is_end_unreadable && last.is_none_or(|(index, _)| index <= chain.end.index));
     let (chain, superseded_end) = match unbroken {
         Some(chain) if chain.end.index == end && !is_chain_unusable => (Some(chain), None),

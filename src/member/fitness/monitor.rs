@@ -44,8 +44,8 @@ impl Fitness {
             }
 
             // The next three values are progress counters, each `None` while its writer is idle. A counter that stays the same indicates a
-            // stall. `state_at` grows once per iteration of the background writer's loop, and `state_progress` also grows within an
-            // iteration.
+            // stall. `log_at` grows with the log's durable writes. `state_at` grows once per iteration of the background writer's loop, and
+            // `state_progress` also grows within an iteration.
             let log_at = self.ctx.wal.waits_at();
             let state_at = self.background.current_turn();
             let state_progress = self.background.progress();
@@ -113,8 +113,8 @@ impl Fitness {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;
         if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
-            // A snapshot is in flight. Only peer streams report the progress of a transfer. So if the link has none (`round_trip` is
-            // `None`), assume that the snapshot is progressing.
+            // A snapshot is in flight. Only peer streams report the progress of a transfer. So if the link has no peer streams
+            // (`round_trip` is `None`), assume that the snapshot is progressing.
             return link.round_trip().is_none() || link.has_transferred_within(timeout);
         }
         link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)

@@ -1,4 +1,4 @@
-//! Calls as unary gRPC requests, as in `proto/quorate/peer.proto`.
+//! Makes calls between members as unary gRPC requests, instead of over peer streams. The methods are those of `proto/quorate/peer.proto`.
 //!
 //! Unary calls are used for members whose release has no streams, and for members behind a proxy that passes only gRPC. A process that is
 //! not a running member yet uses unary calls too. A stream would open with a [`Hello`] that has both members' ids; here, each call carries

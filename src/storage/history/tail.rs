@@ -23,7 +23,7 @@
 //! - Revisions ascend through the whole tail.
 //! - A change set leaves the queue only after its records are in the *block map*, the history's index of its blocks. A reader checks the
 //!   tail first and then the map, so it always finds the records.
-//! - `dead` holds exactly the revisions in the `dead` lists of the change sets.
+//! - The set `Tail::dead` holds exactly the revisions in the `ChangeSet::dead` lists.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -130,7 +130,7 @@ pub(super) struct Tail {
     /// The numbers of items and dead records in `active` that are committed, as opposed to belonging to the entry being applied.
     committed_records: usize,
     committed_dead: usize,
-    /// Whether `active` holds any commit. The counts above do not show this, because an entry may change nothing.
+    /// Whether `active` holds a committed log entry. The counts above do not show this, because an entry may change nothing.
     committed: bool,
     /// The meta value changes of the entry that is being applied; its commit moves them to `active.metas`.
     open_metas: BTreeMap<Vec<u8>, Option<Bytes>>,

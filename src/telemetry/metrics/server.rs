@@ -1,5 +1,5 @@
-//! The metrics of a server. [`Counters`] are updated as events occur, and [`Gauges`] and [`WriteGauges`] are read on a scrape.
-//! The series of backups are written here too. Most metrics are declared in one line of a macro, with their field, name and help text.
+//! The metrics of a server. [`Counters`] are updated as events occur, and [`Gauges`] and [`WriteGauges`] are read on a scrape. This module
+//! also encodes the backup metrics. Most metrics are declared in one line of a macro, with their field, name and help text.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -188,8 +188,8 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     Ok(())
 }
 
-/// Conditions that block or slow writes even with a leader, and the work of the background writer. They are separate from [`Gauges`]
-/// because programs may construct that struct field by field.
+/// Conditions that block or slow writes even with a leader, and the work of the background writer. They are not in [`Gauges`], because new
+/// fields there would break programs that construct it field by field.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteGauges {
     /// Whether the cluster has a NOSPACE alarm, and whether it has a CORRUPT alarm.

@@ -38,7 +38,8 @@ impl PaxosNode {
             Role::Client if self.promotion().is_some() => NodeStanding::Enlisted,
             Role::Client => NodeStanding::Client,
         };
-        // The ticket, which the next `Order` request needs, is random. This logic is deterministic, so the peer port fills it in.
+        // The ticket is a random value that keeps a membership change (`Order`) from being replayed. This logic must be deterministic, so
+        // it leaves the ticket at 0 for the peer port to fill in.
         let response = NodeResponse::Present { who: self.me.clone(), standing, known: known.clone(), ticket: 0 };
         vec![Effect::Answer(response)]
     }

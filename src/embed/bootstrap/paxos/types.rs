@@ -164,7 +164,7 @@ impl NodeState {
         }
     }
 
-    /// The `NodeInfo` of `node`, which is this node's id, among the known servers and founders; `None` if it is neither.
+    /// Looks up this node, whose id is `node`, among the known servers and founders; `None` if it is neither.
     pub(crate) fn own(&self, node: NodeId) -> Option<&NodeInfo> {
         let known = self.known()?;
         known.servers.iter().chain(&known.decision.founders).find(|server| server.node == node)

@@ -59,7 +59,7 @@ pub(in crate::storage::sled) struct Step {
 /// The limits of a [`Step`], in bytes.
 #[derive(Clone, Copy)]
 pub(in crate::storage::sled) struct StepLimits {
-    /// A new victim is chosen only if the total waste exceeds this, or a rewrite has condemned a file. A victim, once chosen, is emptied
+    /// A new victim is chosen only if the total waste exceeds this, or a file is in `Ledger::condemned`. A victim, once chosen, is emptied
     /// completely.
     pub waste: u64,
     /// The most to move. It may be exceeded by one value.
