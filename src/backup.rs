@@ -43,9 +43,9 @@
 //! members that lose their disks and start with the same flags get the same cluster ID again.
 //!
 //! # Continuous backups
-//! With [`BackupConfig::continuous`], the member makes a backup as a *base*, and then ships its committed log to the store at that
-//! interval. A restore with [`RestoreOptions::latest`], [`RestoreOptions::to_revision`] or [`RestoreOptions::to_time`] replays the log
-//! onto a backup, and [`rehearse`] proves that this works.
+//! With [`BackupConfig::continuous`], the member makes a backup as a *base*, and then ships its committed log to the store at the
+//! configured interval. A restore with [`RestoreOptions::latest`], [`RestoreOptions::to_revision`] or [`RestoreOptions::to_time`] replays
+//! the log onto a backup, and [`rehearse`] proves that this works.
 //!
 //! # Files
 //! | file | purpose |
@@ -80,7 +80,7 @@
 //! # Invariants
 //! - One backup runs at a time. An on-demand backup waits for the running one. A scheduled backup is skipped instead, and is made later
 //!   only if the running one fails or is the base of continuous backups.
-//! - The schedule ends only at shutdown. A missed backup is made later.
+//! - The schedule ends only at shutdown. A backup that was missed, for example while the process was down, is made later.
 //! - A listed backup was synced, read back and verified when it was written. A failed backup, even on a full disk, leaves no files, reports
 //!   the cause, and does not block later backups.
 //! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.

@@ -1,4 +1,4 @@
-//! The Cluster service: lists and changes the members. Any member accepts changes; see [`membership`](crate::member::membership).
+//! The Cluster service: lists and changes the members. Any voter accepts changes; see [`membership`](crate::member::membership).
 //!
 //! This module also decides which methods of the client port a learner serves.
 
@@ -87,7 +87,7 @@ impl Api {
 /// Services that a learner rejects, except for the methods in [`FOR_LEARNERS`].
 const FOR_VOTERS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
-/// Methods that a learner serves, as in etcd. A learner serves only serializable Ranges, which is checked once the request is decoded.
+/// Methods that a learner serves, as in etcd. A Range must also be serializable, which is checked once the request is decoded.
 const FOR_LEARNERS: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
 
 /// # Errors

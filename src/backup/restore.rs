@@ -14,10 +14,10 @@
 //! # The new cluster
 //! - It always gets a new ID, even with the same members, URLs and token. Members of the old cluster are therefore rejected, if they still
 //!   run.
-//! - All revisions before its first one are marked as compacted, which cancels existing watches. Because of the bump, it never reuses a
-//!   revision that clients have already seen.
+//! - With a bump, it never reuses a revision that clients have already seen. All revisions before its first one are then marked as
+//!   compacted, which cancels existing watches.
 //! - Its [timeline](crate::raft::timeline) forks from the backup's. A [`Takeover`] says which earlier clusters it *claims* to replace.
-//! - If a log was replayed, its revision, IDs and timeline follow from the replayed state.
+//! - If a log was replayed, the cluster's revision, IDs and timeline follow from the replayed state.
 //!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.

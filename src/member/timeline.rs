@@ -5,8 +5,7 @@
 //! timeline, whose `parent` is a point on the current one.
 //!
 //! A timeline also describes all its earlier timelines, in two lists:
-//! - `predecessors` has one point for each earlier timeline: the last point of it that the present timeline contains, or was chosen to
-//!   replace.
+//! - `predecessors` has, for each earlier timeline, the last point that the present timeline either contains or was chosen to replace.
 //! - `forks` has one [`Fork`] for each: where the present timeline has left the earlier one, and whether it takes that one's place.
 //!
 //! To name the timeline, a member catches up with the log, asks its peers for their timelines, merges their lists into its own, and
@@ -14,8 +13,8 @@
 //!
 //! # Invariants
 //! - A backup never fails because the timeline has no id: a backup may be needed most when the cluster cannot commit an id.
-//! - No id is proposed while a responding member runs such a release, because that member would ignore the command. A silent member is not
-//!   waited for.
+//! - No id is proposed while a responding member runs a release without timelines, because that member would ignore the command. A silent
+//!   member is not waited for.
 //! - If a peer's timeline already has an id, this member adopts that id instead of proposing a new one.
 
 use std::collections::BTreeMap;

@@ -63,7 +63,7 @@ impl Alarms {
     }
 
     /// Lists, raises or disarms alarms. `by_quota` marks a request from the space quota, and `in_use` is the usage on the requesting
-    /// member. Returns the alarms for the response and the changes to store.
+    /// member, if known; it is kept only if the quota raises a new alarm. Returns the alarms for the response and the changes to store.
     ///
     /// # Errors
     /// `InvalidAlarm`.

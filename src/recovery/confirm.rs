@@ -1,7 +1,7 @@
 //! Checks in the backup store that the clusters which a successor replaces have stopped.
 //!
-//! There are two checks. First, the operator's command [polls](Watch) the store for activity before anything is changed. Then the new
-//! server [checks](StoreCheck) the store before it is installed, and before its first start, which may be much later.
+//! There are two checks. First, the operator's command [polls](Watch) the store for activity before anything is changed. Then the store is
+//! [checked](StoreCheck) before the new server is installed, and again before that server's first start, which may be much later.
 //!
 //! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
 //! entry and heartbeat in the store. B starts if the watermark stays unchanged for the *quiet period*, which is two heartbeat periods and a

@@ -90,8 +90,8 @@ impl ClusterAdmin {
         answers
     }
 
-    /// Fails if the list has a wrong URL for a member: the name is in both the list and the membership `peers`, but neither URL is in the
-    /// other of the two. That is treated as a typo, not as an order to remove the member. (`is_among` compares URLs only.)
+    /// Fails if the list has a wrong URL for a member: the list and the membership `peers` have the same name, each at a URL that the other
+    /// lacks. That is treated as a typo, not as an order to remove the member. (`is_among` compares URLs only.)
     fn check_urls(&self, peers: &[Peer]) -> Result<(), String> {
         for peer in peers.iter().filter(|peer| !peer.is_among(&self.listed)) {
             if let Some(listed) = self.listed.iter().find(|listed| listed.name == peer.name && !listed.is_among(peers)) {
@@ -102,7 +102,8 @@ impl ClusterAdmin {
         Ok(())
     }
 
-    /// Removes the members that are not listed, one at a time. Returns a line for the operator.
+    /// Removes the members that are not listed, one at a time. Returns a line for the operator. With `allows_unreachable`, succeeds without
+    /// a change if no member answers and no unlisted member is known.
     ///
     /// # Errors
     /// A message if they cannot be removed safely, or if no member answers and that is not allowed.

@@ -21,7 +21,7 @@
 //! - The number and size of the series do not depend on client input.
 //!
 //! # Caveats
-//! - etcd's metrics for the Go runtime, the v2 store and the proxy are omitted: quorate has none of these.
+//! - etcd's metrics for the Go runtime and the v2 store are omitted, because quorate has neither. So are the metrics of etcd's proxy.
 //! - `etcd_disk_backend_commit_duration_seconds` is how long one commit of the background writer takes; no request waits for it.
 
 use std::fmt;

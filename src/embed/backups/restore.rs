@@ -16,8 +16,8 @@
 //! it starts, and serves as the only server; then the others start, find it by JOIN, and are its clients
 //! ```
 //!
-//! The restored node must start first. Without their directories, the other nodes remember nothing. If JOIN has four or more entries, those
-//! nodes are enough to bootstrap another cluster while the restored node is down.
+//! The restored node must start first. Without their directories, the other nodes remember nothing. If JOIN has four or more entries, a
+//! bootstrap does not need all of them, so those nodes could create another cluster while the restored node is down.
 //!
 //! The new cluster and this node both have new ids, so nodes that remember the old cluster are not part of the new cluster. Their requests
 //! carry the old cluster's id, and are refused. Each such node reports a foreign cluster and is read-only until its directory is moved
@@ -135,7 +135,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         restored.server.aside = install_staged(data_dir)?;
 
         // A server that restarts asks only the other servers and `JOIN` for a successor, so a majority of old servers could elect a leader
-        // first. This node polls `JOIN`, and a node that has joined it then tells the old servers.
+        // first. The old servers hear of this node only indirectly: it polls the nodes in `JOIN`, and one that has joined the new cluster
+        // then tells them.
         if options.rejoin && was_client && !config.join_urls().contains(&peer_url) {
             tracing::warn!(
                 "this node was a client, and JOIN does not list its address, so old servers may serve their data before they hear of it. \

@@ -213,14 +213,14 @@ impl EmbedConfig {
 
     /// As [`from_env`](Self::from_env), without the validation.
     pub(super) fn read_env() -> Result<EmbedConfig> {
-        // A value that is not UTF-8 is refused by its setting; other variables may have any value.
+        // `std::env::vars` would panic on any variable that is not UTF-8. Here, invalid bytes in a value become U+FFFD.
         let ours = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
             (name.starts_with("KV_") || name.starts_with("ETCD_") || find(&name).is_some())
                 .then(|| (name, value.to_string_lossy().into_owned()))
         });
 
-        // Shells and systemd do not export HOSTNAME.
+        // Shells and systemd do not export HOSTNAME, so it defaults to the machine's name.
         let machine = rustix::system::uname().nodename().to_str().ok().filter(|name| is_name(name)).map(str::to_owned);
         let defaults = EmbedConfig::default();
         EmbedConfig { hostname: machine.unwrap_or(defaults.hostname), ..defaults }.with_vars(ours)

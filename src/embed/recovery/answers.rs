@@ -89,7 +89,7 @@ impl Answer {
 
 #[derive(Debug)]
 pub(in crate::embed) enum Decision {
-    /// A recovery is needed. The plan has no choice if the operator has yet to name a side.
+    /// A recovery is needed. `plan.choice` is `None` if the operator has yet to name a side.
     Planned(Box<NodePlan>),
     /// The node with this id is already building a new cluster.
     Building(NodeId),
@@ -254,7 +254,7 @@ fn groups(answers: &[Answer]) -> Result<Vec<Group<'_>>> {
     Err(ineligible(AMBIGUOUS, format!("several clusters answer: {}. Stop the nodes of all but one", listed.join("; "))))
 }
 
-/// Whether the nodes of one cluster that are up form a majority of its voters.
+/// Whether the nodes of one cluster that are up form a majority of its voters. A node that reports a quorum is proof enough.
 fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
     if nodes.iter().any(|node| node.report.has_quorum == Some(true)) {
         return true;

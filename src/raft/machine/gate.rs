@@ -17,7 +17,7 @@
 //! - A *halted* state, one that holds only a part of an entry or whose files were removed, is neither read, written nor sent. Only its
 //!   replacement opens the gate again.
 //! - The gate stays closed while the state lacks an entry that could not be applied or read.
-//! - The gate changes only on Raft's thread, where each entry begins and ends. A pause during a long entry takes effect after it.
+//! - Callers change the gate only on Raft's thread, where each entry begins and ends. A pause during a long entry takes effect after it.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,7 +1,8 @@
 //! Reloads a halted state from its own files, as a restart would. A state *halts* when a read fails in the middle of applying an entry.
 //! Reloading helps if no peer can supply a state, and the read error was temporary.
 //!
-//! The half-applied entry is only in memory. The files end at an earlier entry, so they are brought up to date first:
+//! The half-applied entry is only in memory. The files end at an earlier entry, so they are brought up to date first, through a temporary,
+//! *private* state. The replacement is then loaded from them:
 //!
 //! ```text
 //! verify the files -> load a private state -> apply the log through the failed entry -> sync -> load the replacement -> switch

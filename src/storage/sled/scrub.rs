@@ -74,7 +74,7 @@ impl Sled {
     fn verify_values(&self, start: &[u8], reads_cache: bool) -> Result<(u64, Option<Vec<u8>>)> {
         let Chunk { entries, bytes, next } = self.read().live()?.chunk(start, &[], CHUNK_ENTRIES, CHUNK_BYTES)?;
         let pointers: Vec<Pointer> = entries.iter().filter_map(|(key, entry)| Pointer::decode(key, entry)).collect();
-        // The page cache may hold a damaged copy of a value that is intact on the disk.
+        // `reads_cache` asks for an additional read through the page cache, which may hold a damaged copy of an intact value.
         if reads_cache {
             pointers.iter().try_for_each(|pointer| self.values.read(*pointer).map(drop))?;
         }

@@ -103,7 +103,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Marks backups as enabled from `now`. `newest` is the time of the newest existing backup.
+    /// Marks backups as enabled from `now`. `newest` is the time of the newest existing backup, unless a later one is known.
     pub(crate) fn begin(&self, now: SystemTime, newest: Option<SystemTime>) {
         self.since.store(seconds(now), Ordering::Relaxed);
         if let Some(newest) = newest {
