@@ -47,8 +47,8 @@ pub(crate) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
     Ok((decoder.header().cluster_id, decoder.header().revision))
 }
 
-/// Reads the beginning of a backup: one frame if its [timeline](crate::raft::timeline) has an id, and otherwise most of its metadata.
-/// Damage in the part that is read after the header is not an error: it leaves `lineage` as `None`. Errors name `path`.
+/// Reads the beginning of a backup: one frame, or most of its metadata if its [timeline](crate::raft::timeline) has not been given an id
+/// yet. Damage in the part that is read after the header is not an error: it leaves `lineage` as `None`. Errors name `path`.
 ///
 /// # Errors
 /// The same errors as [`verify`].

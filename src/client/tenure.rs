@@ -248,7 +248,7 @@ impl KeeperTask {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
                     // After an earlier tenure, do not take the key back from another session, or the two would keep overwriting each other.
-                    // `held_with` is the earlier tenure's lease, and 0 means that the key has no lease.
+                    // The key is free if it has no lease (0), the earlier tenure's lease (`held_with`), or this session's.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.wait_while(key, is_taken).await?;
                 }

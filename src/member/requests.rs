@@ -9,16 +9,18 @@
 //! The entry points for lease grants and revocations, alarms, hashes, backups and watch streams are here too.
 //!
 //! # The memory of a read
-//! Memory is charged to the `Account` of the client's connection. A large read asks for it through a [`Ticket`], which tracks what that
-//! read has been granted. `cover` asks for memory that the read needs. If that is denied, the ticket is *short*: the read drops all that it
+//! Memory is charged to the `Account` of the client's connection. A large read asks for it through a [`Ticket`], which tracks the memory
+//! granted to that read. `cover` asks for memory that the read needs. If that is denied, the ticket is *short*: the read drops all that it
 //! holds, waits, and starts over. `cover_spare` asks for memory that only makes the read faster, and a denial just selects the slower way.
 //! Calls from the host program have no account, and no limit.
 //!
+//! # Terms
 //! - A *pin* keeps a compaction from removing the revision that a read uses.
 //! - A *hit* is a key that a Range has found. Its value is held in memory, or reread when the response is encoded.
 //! - A *long read* runs on the blocking pool in steps (`long_reads`). Its `Allowance` limits one step's work.
-//! - All long reads share a few *turns*. A read whose allowance is used up returns an error. `long_reads` then waits for a turn, and calls
-//!   the read's closure again. So a closure can give up its captured values only when it succeeds, with `mem::take`.
+//! - A *turn* is one of a few permits that all long reads share. Each step but the first needs one. A read whose allowance is used up
+//!   returns an error. `long_reads` then waits for a turn, and calls the read's closure again. So a closure can give up its captured values
+//!   only when it succeeds, with `mem::take`.
 //!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
@@ -350,8 +352,8 @@ impl Member {
         Ok(answer)
     }
 
-    /// Reads a key for health checks. Also succeeds on a learner and on a quarantined member, which is alive and would not be helped by a
-    /// restart.
+    /// Reads a key for health checks. Also succeeds on a learner, and on a member that is *quarantined* because its state is corrupt: that
+    /// member is alive, and would not be helped by a restart.
     pub async fn check_readable(&self, serializable: bool) -> Result<()> {
         if serializable {
             self.ctx.check_running()?;
@@ -402,6 +404,7 @@ impl Member {
         }
 
         let pin = store.pin(request.revision)?;
+        // The `Err` of `start` is not a failure: it hands back a scan that needs more steps.
         Ok(match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
             Ok(result) => StartedRange::Done(self.range_answer(request, result?, pin)),
             Err(scan) => StartedRange::Long(Box::new((scan, pin))),

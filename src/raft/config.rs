@@ -4,8 +4,8 @@
 //! because its timeouts follow the latency of its disks and the state of its connections, whereas openraft's are fixed at startup.
 //!
 //! # Elections
-//! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and a member
-//!   with a problem, such as a stalled disk, must stand last.
+//! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary, and because a
+//!   member with a problem, such as a stalled disk, must be the last to campaign.
 //! - openraft has a *leader lease*: a voter refuses all candidates until the lease expires, and a leader refuses writes afterwards. The
 //!   lease is set to an hour, so that writes are not refused. No read relies on it.
 //! - A voter that has lost its connection to the leader must vote at once. It therefore ends the lease by giving openraft a notice of a
@@ -14,7 +14,7 @@
 //!   and does not name that leader.
 //! - `MemberClient::pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. The
 //!   exception is a voter that has already reached the proposed term. Its answer is returned as a refusal, so that openraft adopts its
-//!   term. This applies even to a grant, which earlier releases give whatever their term (`rpc::vote`).
+//!   term. A voter of an earlier release may grant the pre-vote in this case, and that too is returned as a refusal (`rpc::vote`).
 //! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it would never finish a
 //!   round, so it counts the grants itself (`Election::pre_vote`).
 //! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft has no call for this, except for a
@@ -51,12 +51,12 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         cluster_name: format!("{cluster_id:x}"),
         enable_tick: false,
         enable_elect: false,
-        // Otherwise a restarted leader would stand at once, without a pre-vote and whether or not it is fit.
+        // Otherwise a restarted leader would campaign at once, without a pre-vote and whether or not it is fit.
         enable_leader_restore: Some(false),
         heartbeat_interval: UNUSED_TIMER_MS,
         election_timeout_min: UNUSED_TIMER_MS + 1,
         election_timeout_max: UNUSED_TIMER_MS + 2,
-        // The automatic step-down waits for `heartbeat_interval`, so `member::transfer` triggers it instead.
+        // The automatic step-down would wait for `heartbeat_interval`, which is an hour, so `member::transfer` triggers it instead.
         removed_leader_step_down: StepDownPolicy::Never,
         // The delays after a failed append.
         backoff: Some("20ms 40ms ...500ms".into()),

@@ -10,9 +10,10 @@
 //!
 //! # Invariants
 //! - A failed lookup never shortens the list of members, because members with different lists would bootstrap different clusters. Both
-//!   services are taken from the same domain of the resolver's search list, and the member exits if the lookup of either fails there. A
-//!   name server's refusal counts as "no records", and is reported as an error only if no lookup finds any. A record whose host has no
-//!   address yet is kept.
+//!   services are taken from the first domain of the resolver's search list that has any records, and the member exits if the lookup of
+//!   either fails there. A failure in an earlier domain, and a name server's refusal in any domain, count as "no records", and are reported
+//!   only if no lookup finds any.
+//! - A record whose host has no address yet is kept.
 
 use std::io;
 
@@ -26,7 +27,7 @@ use crate::runtime::tasks::join_few;
 /// list is empty if all lookups succeed without finding any.
 ///
 /// # Errors
-/// `Config` if a lookup fails, and the list may therefore be incomplete.
+/// `Config` if a lookup fails for the candidate that has records, or if no candidate has any and a lookup has failed or was refused.
 pub(crate) async fn service_urls(resolver: &Resolver, service: &str, name: &str, domain: &str) -> Result<Vec<Url>> {
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
     let with_tls = resolver.search_list(&format!("_{service}-ssl{suffix}._tcp.{domain}"));

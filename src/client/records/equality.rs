@@ -32,8 +32,8 @@ pub(super) fn is_equal<T: Serialize + DeserializeOwned>(old: &[u8], new: &[u8]) 
         return false;
     }
 
-    // Only some order differs. Find out whether the type keeps it. The values are equal as soon as one attempt has seen all the differing
-    // orders change. A round trip that fails, or changes the content, is no evidence and is left out.
+    // Only some order differs. Find out whether the type keeps it. The values are equal as soon as the round trips of one attempt have
+    // changed every order in which the values differ. A round trip that fails, or changes the content, is no evidence and is left out.
     let round_trip = || serde_json::from_slice::<T>(new).and_then(|value| serde_json::to_vec(&value)).ok();
     ROUND_TRIPS.into_iter().any(|count| {
         let encodings: Vec<_> = (0..count).filter_map(|_| round_trip()).collect();
@@ -52,7 +52,7 @@ struct Tree<'a> {
 }
 
 impl<'a> Tree<'a> {
-    /// Splits an object or an array that serde_json has written. Returns `None` for a scalar, which has no order.
+    /// Splits an object or an array that serde_json has written. Returns `None` for a scalar, which has no order, and beyond [`DEPTH_MAX`].
     fn parse(json: &'a [u8]) -> Option<Tree<'a>> {
         // `open` is the stack of unclosed objects and arrays, above a placeholder that receives the outermost one as its child. `start` is
         // the offset at which the current head begins.

@@ -9,7 +9,7 @@
 //!
 //! | the store has | cause | action |
 //! |---|---|---|
-//! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
+//! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key, if it is unsettled |
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
 //! | an older value of a key than the session has seen | a restore, even one with a bump | end the epoch |
@@ -199,7 +199,7 @@ impl Audit {
             }
             *listings_to_skip = attached.len() / LISTED_KEYS_PER_RENEWAL;
 
-            // A linearizable read resolves the doubt: the backend ends the epoch if the read's revision is low too. Any readable key will
+            // A linearizable read resolves the doubt: the client ends the epoch if the read's revision is low too. Any readable key will
             // do.
             if is_in_doubt {
                 self.read(attached.first().map_or(b"health", |key| &key[..]), 0).await?;
@@ -287,8 +287,9 @@ impl Audit {
         Ok(false)
     }
 
-    /// Checks a key that is attached to the lease, but should be gone. If the store has the very key that was released, or an older one, it
-    /// was restored. Otherwise an unsettled key is deleted. Keys that are in use, or were never in a queue of this session, are skipped.
+    /// Checks a key that is attached to the lease, but should be gone. If its create revision is at most that of the released key, the
+    /// store was restored. Otherwise the key is deleted if it is unsettled. Keys that are in use, or were never in a queue of this session,
+    /// are skipped.
     async fn check_attached(&self, key: &Bytes) -> Result<()> {
         // The create revision with which the key was released, if it was, and whether the key is unsettled.
         let record = || {

@@ -18,7 +18,7 @@
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
 //! - A node reports the digest of the copy on its disk. A change counts as stored once a majority of the servers reports it.
 //! - Only servers have the CA's private key.
-//! - A rotation is timed by the fastest clock among the servers, so that all nodes take each step together.
+//! - A rotation is timed by the server's clock that is furthest ahead, so that all nodes take each step together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -41,8 +41,8 @@ use crate::util::sync::lock;
 #[cfg(test)]
 mod tests;
 
-/// The placeholder creation time of a cluster that was bootstrapped before records existed. It is older than any real time. A server that
-/// has lost its record uses it too, so in a merge any real time replaces it.
+/// The placeholder creation time of a cluster that was bootstrapped before records existed. It makes the cluster older than any cluster
+/// with a real time. A server that has lost its record uses it too, so within one cluster a merge prefers any real time.
 pub(in crate::embed) const CREATED_BEFORE_RECORDS: u64 = 1;
 
 /// The delay before a new CA starts signing, which gives all running nodes time to learn of it.
@@ -184,9 +184,9 @@ impl Record {
     /// Removes a node, or revokes credentials. `lifetime` is the lifetime of the nodes' certificates.
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
-        // The revocation must outlast all certificates with this id. If the id is in the ledger, zero is enough: its entry already has
-        // their expiry, and `insert` keeps the later of two expiries. Otherwise cover both possibilities: a node's certificate lasts for
-        // `lifetime`, and credentials that an earlier release has issued without recording them last for `LIFETIME`.
+        // The revocation must outlast all certificates with this id. If the id is in the ledger, a lifetime of zero is enough: its entry
+        // already has their expiry, and `insert` keeps the later of two expiries. Otherwise cover both possibilities: a node's certificate
+        // lasts for `lifetime`, and credentials that an earlier release has issued without recording them last for `LIFETIME`.
         let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
         self.ledger.get_or_insert_default().insert(node.to_string(), Credentials::revocation(unix_ms(now), lifetime));
         self.trim();

@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
 /// The largest log that is copied merely because it has an *ambiguous end*: its last bytes may be either harmless old content or a damaged
-/// message, which is the case on most starts. A copy takes time and space, so a larger log is copied only if it lacks its
+/// message. Most starts find such an end. A copy takes time and space, so a larger log is copied only if it lacks its
 /// [summary](super::summary), or is *suspect*: it has definitely changed since sled wrote it.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
@@ -44,7 +44,7 @@ impl RetainedCopy {
         let LogFindings { suspect, ambiguous_end, .. } = *log;
         // A copy is made in three cases: the log is suspect, it lacks its summary, or it is small and has an ambiguous end.
         if let Some((offset, what)) = suspect {
-            // A power cut in the middle of a write leaves the same traces, but is not corruption.
+            // Only warn: a power cut in the middle of a write also leaves a suspect log, but is not corruption.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");
         } else if !lacks_summary && (!ambiguous_end || meta.len() > COPY_BYTES) {
             return Ok(None);

@@ -5,7 +5,8 @@
 //! | segment | one file of the log |
 //! | frame | one durable write to a segment; it holds several *records* |
 //! | checkpoint | a segment's first record: the log's state up to there |
-//! | mark | a trailer after the last frame, which states that the frame is durable |
+//! | committed id | the log id of the last committed entry, stored as opaque bytes |
+//! | mark | a trailer after the last frame, which states that the frame is durable, and may hold the committed id |
 //! | torn write | a last frame that a crash left incomplete |
 //! | spare | an unused file that is kept for reuse |
 //! | salt | a random value that is new for each use of a file, and invalidates the file's old content |
@@ -349,8 +350,8 @@ impl LogEnd {
         LogEnd { segment, scan, rest: bytes }
     }
 
-    /// Zeroes everything after the last frame. The salt already prevents those bytes from being read as a frame; zeroing also keeps the
-    /// next open from finding them again.
+    /// Zeroes everything after the last frame. Those bytes cannot be read as a frame anyway, because they are incomplete or have an old
+    /// salt; zeroing keeps the next open from finding them again.
     fn clear_tail(&self, disk: &dyn Disk) -> Result<()> {
         let path = disk.path(&self.segment.name);
         let mut at = self.scan.end;

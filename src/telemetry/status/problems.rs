@@ -1,5 +1,6 @@
 //! Derives the problems of a [`Status`], with their remedies. They come from the answers of the servers, from the health of this node's
-//! member, and from the *notes*: facts from outside the member, including the node's warnings.
+//! member, and from the *notes*: facts from outside the member, including the node's warnings. `access.refusal` is the reason why writes
+//! are refused, if they are.
 //!
 //! In the texts for operators, backquotes enclose a command or a setting. A command is complete, except for the words in capitals, which
 //! the operator replaces.
@@ -576,6 +577,7 @@ impl Status {
         let at = self.endpoints();
         let is_quota_near =
             self.space().is_some_and(|(used, quota)| quota.is_some_and(|quota| percent(used, quota) >= SPACE_WARNING_PERCENT));
+        // `ceiling` holds the memory ceiling, and the percentage that is used of the bound at which writes stop.
         let is_memory_near =
             self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, used_percent)| used_percent >= SPACE_WARNING_PERCENT);
         let quota_setting = if self.role == NodeRole::Member { "--quota-backend-bytes" } else { "KV_QUOTA_BYTES" };

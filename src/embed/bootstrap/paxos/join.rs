@@ -56,7 +56,7 @@ impl KnownClusters {
         self.by_entry.is_empty() && self.stored.is_empty() && self.announced.is_empty()
     }
 
-    /// The fields that can affect which cluster is joined, by which the exhaustive model recognizes equivalent states.
+    /// The fields that can affect which cluster is joined. The exhaustive model check compares them to recognize equivalent states.
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
         (&self.by_entry, &self.stored, &self.announced)
     }
@@ -145,10 +145,10 @@ impl PaxosNode {
 
     /// Handles a response saying that the node at an entry belongs to a cluster.
     pub(super) fn discovered_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
-        // A node that already has a cluster only updates its view, or reports a conflict.
+        // A node that already has a cluster only updates its view, or reports that the response names another cluster.
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
-        // `may_join` is false if this node may join only one particular other cluster, or if the cluster is read-only because it has
-        // discovered an older one.
+        // Ignore the cluster if this node is restricted to another one, or if the cluster is read-only because it has discovered an older
+        // one.
         if !self.may_join(known.decision.cluster) {
             return Vec::new();
         }
