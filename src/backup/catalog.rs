@@ -193,9 +193,9 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // A restore supersedes a timeline only up to the end that it saw, and ends with the same state are ordered by time. Include the
-            // heartbeat's time, so that the end of an idle cluster keeps advancing, and a trial restore cannot supersede that cluster while
-            // it runs.
+            // A restore supersedes a timeline only up to the end that the restore saw. If two ends have the same state, their times order
+            // them. Include the heartbeat's time, so that the end of an idle cluster keeps advancing, and a trial restore cannot supersede
+            // that cluster while it runs.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end

@@ -26,7 +26,7 @@ pub struct Listing {
     pub logs: Vec<LogInfo>,
     /// The result of the last backup attempt; `None` if there has been no attempt.
     pub last_try: Option<LastTry>,
-    /// A revision that a restore of the latest state would reach, or the reason why it would fail. Only a
+    /// A lower bound of the revision that a restore of the latest state would reach, or the reason why it would fail. Only a
     /// [verified](Self::verified) listing knows of damage within an object.
     pub restorable: std::result::Result<i64, String>,
 }
@@ -253,8 +253,8 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
     Listing::verified(&config_of(dir.as_ref(), options))
 }
 
-/// Finds the backup from which a restore with [`RestoreOptions::latest`](super::RestoreOptions::latest) would start: the last one of the
-/// store's [timelines](super#timelines), if they have not diverged. Blocks as [`Listing::read`] does.
+/// Finds the backup from which a restore with [`RestoreOptions::latest`](super::RestoreOptions::latest) would start: normally the newest
+/// backup of the store's latest [timeline](super#timelines). The timelines must not have diverged. Blocks as [`Listing::read`] does.
 ///
 /// # Errors
 /// As [`Listing::read`]. `Config` if the store is empty or the choice is in doubt; the message then names the candidates.
@@ -265,5 +265,6 @@ pub fn latest(config: &BackupConfig) -> Result<BackupInfo> {
         let chosen = choice::latest(&catalog, store.keys().encrypts());
         chosen.map(|chain| chain.base).map_err(|refusal| Error::Config(refusal.explain(&*store)))
     };
+    // `conclude` repeats `choose` after an error that a change of the store may have caused. A chosen backup is never a fault.
     Catalog::read_ends(&*store)?.conclude(&*store, choose, |_| false)
 }

@@ -60,8 +60,8 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
             Some("help") => "--help".into(),
             _ => format!("--{flag}"),
         });
-        // If the flag requires a value, copy the next argument unchanged; `flag=value` matches no name here. `allow_hyphen_values`
-        // identifies such flags, because it is set for them and for no others.
+        // If the flag requires a value, copy the next argument unchanged. Exactly those flags have `allow_hyphen_values` set. A flag
+        // written as `name=value` already has its value, and equals no known name.
         if command.get_arguments().any(|known| known.get_long() == Some(flag) && known.is_allow_hyphen_values_set()) {
             rewritten.extend(args.next());
         }

@@ -46,12 +46,13 @@ impl std::fmt::Debug for KeyGuard {
 }
 
 impl KeyLocks {
-    /// Locks a key. Never returns `None`.
+    /// Locks a key, and waits for it if necessary. The `Option` comes from `lock_if`, and is never `None` here.
     pub async fn lock(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         self.lock_if(key, |_| true).await
     }
 
-    /// Locks a key. Returns `None` if another task is waiting for the key, or holds it and is not about to release it.
+    /// Locks a key if it is free. Waits for it only if its holder is about to release it, and no other task is waiting. Otherwise returns
+    /// `None`.
     pub async fn try_lock(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         self.lock_if(key, |lock| lock.is_releasing && lock.waiting.is_empty()).await
     }

@@ -22,7 +22,7 @@
 //! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only the renewal of a lease
 //!   that is about to expire uses several connections at the same time (`renew.rs`).
 //! - A member is *silent* if it has not answered a health probe or a lease renewal that another member has answered. Reads, renewals and
-//!   watches then leave it at once. A write that is in flight cannot move, so it may still finish within the keepalive timeout.
+//!   watches then leave it at once. A write that is in flight cannot move, so it is given the keepalive timeout to finish.
 //! - All watches of a client share one stream (`watch.rs`).
 //! - A *forwarded* call is one that a proxy makes for its caller. It fails as soon as no endpoint accepts a connection, because that caller
 //!   has retries of its own.
@@ -206,11 +206,11 @@ impl RemoteBackend {
         !self.shared.connections.endpoints().is_empty()
     }
 
-    /// Waits until an endpoint is known. A forwarded call does not wait, because its caller has retries of its own.
+    /// Waits until an endpoint is known. A forwarded call does not wait, because its caller has retries of its own. If `deadline` is
+    /// `None`, it is set from the request timeout, so that later waits for the same call share it.
     ///
     /// # Errors
-    /// `Unavailable` at the `deadline`; `Stopped`. If `deadline` is `None`, it is set from the request timeout, so that later waits for the
-    /// same call share it.
+    /// `Unavailable` at the `deadline`; `Stopped`.
     pub async fn wait_for_endpoints(&self, deadline: &mut Option<Instant>) -> Result<()> {
         if self.forwarded.is_some() {
             return Ok(());
@@ -282,7 +282,7 @@ impl RemoteBackend {
     ///
     /// `before` is the [`Baseline`]: the cluster ID and the highest revision that were known before the request. Pass `None` unless a
     /// quorum has confirmed the response, because only then does another ID or a lower revision prove a restore. `Epochs::confirm` returns
-    /// true in that case, and the header then replaces the last one, even though its revision may be lower.
+    /// true if it finds a restore. The header then replaces the last one, even though its revision may be lower.
     fn note_response(&self, before: Option<Baseline>, header: &Option<ResponseHeader>) {
         match (before, header) {
             (Some(before), Some(header)) if self.epochs().confirm(before, header) => *lock(&self.shared.header) = *header,

@@ -108,7 +108,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
         && !log_summary.forks.is_empty()
     {
-        // For receivers of release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace.
+        // For compatibility with release 0.1.5, `separate` lists the earlier clusters that the sender's cluster does not replace.
         // `without_separate` empties that list, and marks the forks from those clusters as unclaimed instead.
         let received = log_summary.clone().without_separate().forks;
         let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
@@ -121,7 +121,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.depart(Departure::Outdated);
     }
     // A server whose member was removed becomes a client, by departing as `Replaced`. That departure may delete the server's data, so it is
-    // skipped if the responder's view shows that the data is outdated. Such a server departs as `Outdated` instead.
+    // skipped if the responder's view shows that the data is outdated. The server's own check of that view then makes it fail, after which
+    // it can depart as `Outdated`.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }

@@ -174,7 +174,8 @@ impl Sources {
         let mut inventory = Inventory { damaged: damaged.keys().cloned().collect(), ..Inventory::default() };
 
         let content = self.read_store(request, &mut inventory).await;
-        // The store offers one source for each of its open timelines: the latest point to which that timeline can be restored.
+        // The store offers one source for each timeline that no other has replaced: the latest point to which that timeline can be
+        // restored.
         let ends = content.iter().flat_map(|content| content.ends.clone());
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 

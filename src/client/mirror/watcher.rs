@@ -2,7 +2,7 @@
 //!
 //! The watch reads the mirror's *copy*, a replica of the keys in memory. The copy is *retired* when it stops receiving changes, and
 //! *invalidated* when a restore has made its history wrong. Callers may see the copy only up to its [*public* revision](super::access), the
-//! newest one that anyone is known to be allowed to read.
+//! newest one that is known to be readable without a login.
 //!
 //! When the copy cannot provide the next message, the watch moves to the store (the cluster behind the proxy), and continues there. That
 //! happens in three cases:

@@ -10,12 +10,13 @@
 //!
 //! # Stalled tokens
 //! etcd's default tokens contain a log index, and a member answers a call only once it has applied the index in the call's token. A restore
-//! resets the log, so a token from before the restore is never rejected: its calls hang. So a token that contains an index is checked on
-//! each new socket, by a read that needs no quorum. If that read hangs while a read without a token is answered, the client logs in again.
+//! resets the log, so an older token's index is ahead of the log. That token is not rejected: its calls hang. A token that contains an
+//! index is therefore checked on each new socket, by a read that needs no quorum. If that read hangs while a read without a token is
+//! answered, the client logs in again.
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
-//! - Concurrent calls to one member share a single token request, so a member that hangs delays no login at another.
+//! - Concurrent calls share a token request only if they go to the same member, so a member that hangs delays no login at another.
 //! - Each call remembers the [`TokenVersion`] that it was made with, so that a late rejection does not discard a newer token.
 //! - A rejected token is sent until it is replaced, because a call without any token would run as the user in the client's certificate.
 //! - The password and the token never appear in logs or errors.

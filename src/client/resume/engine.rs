@@ -197,7 +197,7 @@ struct StreamState {
     open: BTreeMap<i64, WatchId>,
     /// The IDs on this stream of the watches whose cancel requests are yet to be sent.
     cancellations: VecDeque<i64>,
-    /// The open watches that started after the server's revision.
+    /// The open watches whose start revision was in the future when they were created.
     future: BTreeSet<WatchId>,
     /// The open watches whose callers wait for progress.
     wanting: BTreeSet<WatchId>,
@@ -584,7 +584,8 @@ impl Watch {
         }
 
         // `listed` is the revision of the Range from which the watch has started, as in `list_then_watch`. A Range shows no deletions, so
-        // replayed events up to that revision may be unknown. The replay is now over, and 0 ends that exception.
+        // an unseen event up to that revision does not count as a sign of a restore. Once the replay is over (`is_synced`), 0 ends that
+        // exception.
         if is_synced {
             self.cursor.seen.listed = 0;
         }

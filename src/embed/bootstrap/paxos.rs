@@ -277,6 +277,7 @@ impl PaxosNode {
             return Vec::new();
         }
 
+        // Only these two responses make this node forget the entry's cluster. Only `Bound` records a cluster, below.
         let has_no_cluster = matches!(response, NodeResponse::Unbound { .. } | NodeResponse::Removed { .. });
         self.clusters.answered(at, self.now, !has_no_cluster);
 

@@ -398,8 +398,8 @@ impl NodeContext {
         self.older_cluster_reason().or_else(|| Some(self.profile().divergence()?.refusal()?.to_owned()))
     }
 
-    /// Whether so many servers' disks are full that puts are refused. That condition raises no alarm. A node without a running member uses
-    /// the latest report of the servers that it has heard from recently, and returns false if there is none.
+    /// Whether so many servers' disks are full that puts are refused. No etcd alarm shows that condition. A node without a running member
+    /// uses the report of the server that it has heard from last, and returns false if it has heard from none recently.
     pub fn is_quorum_full(&self) -> bool {
         match self.member() {
             Some(member) => member.fitness.is_quorum_full(),
@@ -430,7 +430,7 @@ impl NodeContext {
         }
     }
 
-    /// Blocks this server's writes while an older cluster is known to run, and unblocks them otherwise.
+    /// Blocks this server's writes while `older_cluster_reason` gives a reason, and unblocks them otherwise.
     fn update_writability(&self) {
         if let Some(member) = self.member() {
             member.controls().set_read_only(self.older_cluster_reason().as_deref());
@@ -446,8 +446,8 @@ impl NodeContext {
 
     fn update_trust(&self, certificates: &Certificates) {
         certificates.tls.set_trust(self.trust());
-        // End the connections that are no longer trusted. The closure exempts the nodes that were heard from recently, unless they were
-        // removed: such a node knows the token, and would get a new certificate anyway.
+        // End the connections that are no longer trusted. A node that was heard from recently knows the token, and would get a new
+        // certificate anyway, so the closure exempts it. `revoke_untrusted` never exempts a removed node.
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
     }

@@ -72,7 +72,8 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
     let contact = node.roster.get(sender.who.node);
     let is_new_run = match &contact {
         Some(contact) => contact.report.session != sender.session,
-        // This node has not heard from the sender since its own start, so even the first message with a server's id may come from a copy.
+        // This node has not heard from the sender since its own start, so even the first message may come from a copy. That is checked only
+        // if both nodes are servers.
         None => node.role() == Role::Server && node.is_server(sender.who.node),
     };
 

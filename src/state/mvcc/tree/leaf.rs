@@ -77,9 +77,9 @@ impl<V: Weighted> Leaf<V> {
         right
     }
 
-    /// Inserts an entry into a leaf that has no room for it, by splitting the leaf in two. For a very long key, the leaf may be split in
-    /// three, with the new key alone in the middle leaf. `self` keeps the first part; the other parts are returned in order, for the caller
-    /// to link into the chain of leaves.
+    /// Inserts an entry into a leaf that has no room for it. Normally the leaf is split in two. Otherwise the entry gets a leaf of its own,
+    /// before or after the old entries; a very long key may also get one between them, which makes three parts. `self` keeps the first
+    /// part; the other parts are returned in order, for the caller to link into the chain of leaves.
     pub(super) fn insert_divided(&mut self, i: usize, key: &[u8], value: V) -> Vec<Leaf<V>> {
         // A key at either end of the tree starts a new leaf and leaves the full leaf intact, because further keys will probably arrive in
         // the same order. A key that lacks the common prefix of the leaf's keys also gets a leaf of its own: it would shorten that prefix,
