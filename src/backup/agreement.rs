@@ -94,8 +94,8 @@ impl<'a> Agreement<'a> {
         }
     }
 
-    /// Acts on a comparison: reports the differences, updates `wanted`, and tells the shipper whether its chain is disputed. Unless this
-    /// server `leads`, `others` has only the leader's setup.
+    /// Acts on a comparison: reports the differences, updates `wanted`, and tells the shipper whether its chain is *disputed*: too few
+    /// servers could restore it. Unless this server `leads`, `others` has only the leader's setup.
     fn report(&self, own: &BackupSetup, others: &[(String, BackupSetup)], leads: bool) {
         let own_name = self.member.identity.name.as_str();
         let differences = others.iter().filter_map(|(name, theirs)| {

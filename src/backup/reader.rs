@@ -21,8 +21,8 @@ use crate::runtime::tasks::TaskHandle;
 /// How long the store may go without a response before it counts as hung.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Replaces `STALL_TIMEOUT` for a bucket that has already responded during this read. Among thousands of requests one may get lost, and the
-/// bucket's client repeats it only after 30 s.
+/// Replaces `STALL_TIMEOUT` for a *bucket*, an object store, that has already responded during this read. Among thousands of requests one
+/// may get lost, and the bucket's client repeats it only after 30 s.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How long one call of `poll` waits for a store that makes progress.
@@ -116,8 +116,8 @@ impl<T: Send + 'static> StoreReader<T> {
                 read.has_responded = true;
             }
 
-            // Allow time for the retry of a lost request, unless the caller has shortened `stall_timeout`. The search for a successor
-            // before a server's start shortens it, because it delays that start.
+            // Allow time for the retry of a lost request, unless the caller has shortened `stall_timeout`. A starting server does that when
+            // it searches the store for a successor, because its start waits for the search.
             let awaits_retry = read.open.is_bucket && read.has_responded && self.stall_timeout >= STALL_TIMEOUT;
             let stall_timeout = if awaits_retry { RETRY_TIMEOUT } else { self.stall_timeout };
             if read.progress_at.elapsed() >= stall_timeout {

@@ -37,7 +37,7 @@ use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
 
-/// While the survey waits, it reads the store at most this many times per quiet time (one *observation*), however often it is polled.
+/// An *observation* lasts one quiet time. A waiting survey reads the store at most this often during one, however often it is polled.
 const READS_PER_OBSERVATION: u32 = 9;
 
 /// A state that can be restored from a store.
@@ -89,7 +89,7 @@ impl RestorePoint {
         }
     }
 
-    /// Makes a restore of [`base`](Self::base) with these options replay the log up to this point. Only one member may run such a restore:
+    /// Sets `options` so that a restore of [`base`](Self::base) replays the log up to this point. Only one member may run such a restore:
     /// the restore records its first revision in the store, so a second member would start at a higher revision.
     pub fn apply_to(&self, options: &mut RestoreOptions, config: &BackupConfig) {
         options.set_credentials(config);

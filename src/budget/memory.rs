@@ -96,7 +96,7 @@ pub(crate) struct ClientMemory {
     lines: [Line; Queued::ALL.len()],
     /// The id of the next [`Account`].
     accounts: AtomicU64,
-    /// The size of the buffers that several connections share, such as one JSON response that goes to many watches.
+    /// The size of the data that several connections share, such as one JSON response that goes to many watches.
     shared: Arc<AtomicUsize>,
     /// Notified when work begins to wait, or finds its buffers used up.
     pub shortage: Notify,
@@ -181,12 +181,12 @@ impl ClientMemory {
         (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&Standing::ALL))
     }
 
-    /// The memory for all buffers together: half of the remainder, which is the clients' share without standing memory and `growth`. The
-    /// remainder counts as at least an eighth of the share.
+    /// The memory for all buffers together: half of the clients' share that remains after standing memory and an allowance for busy
+    /// connections. That remainder counts as at least an eighth of the share.
     fn for_buffers(&self) -> usize {
         let for_clients = self.for_clients();
-        // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. This growth shrinks the buffers, but
-        // causes no refusal.
+        // A busy connection outgrows its estimate, because h2 keeps the allocations for its largest frames. The allowance for this growth
+        // leaves less for the buffers, but causes no refusal.
         let growth = self.used(Standing::Connections) / 2 + self.used(Part::Windows);
         for_clients.saturating_sub(self.total(&Standing::ALL) + growth).max(for_clients / 8) / 2
     }

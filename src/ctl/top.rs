@@ -123,7 +123,8 @@ impl TopReport {
         }
     }
 
-    /// The requests, bytes received and sent, time, deleted keys, watches and events of each client, and then its address, name and member.
+    /// The requests, bytes received and sent, time, deleted keys, watches and events of each top client, and then its address, name and
+    /// member. The last rows have the sum of the other clients, if any, and the total.
     pub fn clients(&self) -> Vec<[String; 10]> {
         let mut rows = self.clients.cells(self.total);
         rows.push(cells(&[TOTAL.into()], &self.total));

@@ -3,7 +3,7 @@
 //! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. A command takes these
 //! steps:
 //!
-//! 1. It waits for room in the queue, and while the state or the log has too many unwritten bytes.
+//! 1. It waits until the queue has room, and neither the state nor the log has too many unwritten bytes.
 //! 2. It is queued, unless the log's disk has no room for it.
 //! 3. Its batch is [throttled](super::write_pacer) to the rate at which the state can be written to disk.
 //! 4. If disks are full by then, a command that needs space may still be refused. The rest of the batch is proposed as one entry.
@@ -128,7 +128,7 @@ impl ProposalQueue {
     /// Queues a command, waiting for capacity.
     ///
     /// # Errors
-    /// `TooManyRequests`, `NoSpace` and `NotLeader`; in all cases nothing was proposed.
+    /// `TooManyRequests`, also at the deadline; `NoSpace`, `NotLeader` and `Stopped`. In all cases nothing was proposed.
     pub async fn enqueue(&self, command: Command, deadline: Instant) -> Result<oneshot::Receiver<Outcome>> {
         let bytes = command.encoded_len();
         let reserved = match self.try_reserve(bytes) {
@@ -156,8 +156,8 @@ impl ProposalQueue {
         is_state_behind || self.is_log_backlogged() || self.ctx.wal.room_for(bytes, pending) == Room::Pending
     }
 
-    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. The limit here is at most half of the
-    /// log's own limit for its queue, at which the member would stop.
+    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. The member stops if the log's queue
+    /// reaches the log's own limit; the limit here is at most half of that.
     fn is_log_backlogged(&self) -> bool {
         self.ctx.wal.queued_bytes() > self.ctx.options.budget.proposal_bytes as u64
     }

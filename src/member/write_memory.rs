@@ -49,7 +49,7 @@ impl Member {
             };
             self.long_reads.run(measure).await?
         };
-        // The measurement ignores revision filters. If the Txn has one, `bytes` may be far too high to justify a refusal.
+        // The measurement ignores revision filters. If the Txn has one, `bytes` may be a gross overestimate, so do not refuse the Txn.
         if !has_filter(request) {
             account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
         }

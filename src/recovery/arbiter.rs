@@ -155,8 +155,7 @@ impl Arbiter {
     }
 
     /// For an embedded node: declares that its cluster replaces only `clusters`, and any clusters that a recovery has decided to replace.
-    /// This corrects the forks in the log summary: earlier releases recorded which clusters a restore replaces only in the node's file
-    /// `cluster-record`.
+    /// Earlier releases kept these ids only in the node's file `cluster-record`, so the forks in the log summary are corrected with them.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
         self.state().verdicts.adopted = Some(clusters);
     }
@@ -472,7 +471,7 @@ impl Arbiter {
     }
 
     /// Checks the backup store before the first start of a restored cluster, and abandons the restored cluster if its predecessor is still
-    /// active there.
+    /// active there. Returns `Stopped`, without a check, unless the cluster is unconfirmed.
     async fn check_predecessor(&self) -> Activity {
         if !self.is_unconfirmed().await {
             return Activity::Stopped;
@@ -558,7 +557,8 @@ impl Arbiter {
     async fn read_stopped(&self) -> Result<()> {
         let (timeline, revision) = match &*self.state() {
             State { is_final: true, .. } => return Ok(()),
-            // The timeline and the revision are in the server's state, which is costly to open. So use the last known values.
+            // The timeline and the revision are in the server's applied state on disk, which is costly to open. So use the last known
+            // values.
             State { verdicts, .. } => (verdicts.file.timeline.clone(), verdicts.log.as_ref().map_or(0, |log| log.revision)),
         };
 
@@ -569,7 +569,7 @@ impl Arbiter {
             if identity.as_ref().is_some_and(|found| found.cluster_id != cluster_id) {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
-            // Open the state only if the verdict file has no copy of the timeline.
+            // Open the applied state only if the verdict file has no copy of the timeline.
             let timeline = if timeline.is_some() { timeline } else { dir.timeline_in_state()? }.unwrap_or_default();
             let (log, is_whole) = dir.readable_log()?;
             let voters = newest_membership(&log, 0).ok().flatten().map(|(_, membership)| voter_urls(&membership));
@@ -600,7 +600,7 @@ impl Arbiter {
     }
 
     /// Applies the verdicts to the running server, and then writes them to disk. Returns false if the write failed; the next call retries
-    /// it.
+    /// it. Skips the write, and returns true, unless the directory has a readable identity of this cluster.
     async fn persist(&self) -> bool {
         self.apply();
         let mut stored = self.stored.clone().lock_owned().await;

@@ -119,6 +119,7 @@ impl RemoteBackend {
             }
         };
 
+        // The cluster id and the revision that are known before the request.
         let before = self.epochs().baseline();
         let response = tokio::select! {
             biased;
@@ -128,8 +129,7 @@ impl RemoteBackend {
         if self.forwarded.is_some() {
             self.shared.forwarded_timeouts.note_ttl(id, response.ttl);
         }
-        // `before` is the cluster id and the revision that were known before the request. Another id in the header proves that the store
-        // was replaced, for example by a restore.
+        // A cluster id in the header that differs from `before` proves that the store was replaced, for example by a restore.
         self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
         Ok(response)
     }
@@ -167,9 +167,9 @@ impl RemoteBackend {
             lock(unanswered).take_if(|destination| *destination == connection.destination);
             let answer = match renewed.map_err(|status| classify(&status)) {
                 Ok(response) => self.check_cluster(&connection, &response.header).map(|()| Ok(response))?,
-                // This member may have forgotten the token, and only the proxy's caller can log in again, so the error is final. The
-                // exception is a client that expects a particular cluster, as only embedded nodes do. Their store has no users, so the
-                // refusal comes from another cluster, and the other members are still tried.
+                // For a forwarded renewal, a rejected token is final: this member may have forgotten it, and only the proxy's caller can
+                // log in again. The exception is a client that expects a particular cluster, as only embedded nodes do. Their store has no
+                // users, so the refusal comes from another cluster, and the other members are still tried.
                 Err(CallFailure::Unauthorized(err)) if self.forwarded.is_some() && self.expected_cluster().is_none() => Err(err),
                 Err(failure) => return Err(failure.into_error()),
             };
@@ -244,7 +244,7 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
         loop {
             match ask(member.clone()).await {
                 Ok(done) => return Ok::<T, Error>(done),
-                // Even after a definitive error, another member may succeed.
+                // Retry after any `Err`. To end the attempt with an error, `ask` returns that error inside `T`.
                 Err(err) => tracing::debug!(error = %err, "a member failed to renew a lease"),
             }
             timers.sleep(RETRY).await?;

@@ -1,7 +1,7 @@
 //! Decides whether a bootstrap waits, starts empty or restores, and which node restores. Each node with `KV_RESTORE=auto` reports its
 //! *source*: the latest state in its backup store. Pure logic; `recovery::self_restore` does the work.
 //!
-//! | the listed nodes that answer report | outcome |
+//! | reports from the nodes that are listed in `JOIN`, and that answer | outcome |
 //! |---|---|
 //! | a *doubt* (a reason to wait), or different histories | all wait |
 //! | no backup | an empty cluster |

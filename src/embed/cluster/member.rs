@@ -22,8 +22,8 @@ use crate::server::{IdScheme, Promotion};
 use crate::storage::dir::identity_in;
 use crate::util::shortage::if_usable;
 
-/// The founders' member names: their host names if those are unique, otherwise suffixed with part of the node id. All founders derive the
-/// same names.
+/// The founders' member names: their host names. If any two are equal, every name gets a part of its node id as a suffix. All founders
+/// derive the same names.
 fn names(decision: &Decision) -> Vec<(&NodeInfo, String)> {
     let is_unique = |name: &str| decision.founders.iter().filter(|founder| founder.name == name).count() == 1;
     let are_unique = decision.founders.iter().all(|founder| is_unique(&founder.name));
@@ -115,7 +115,8 @@ pub(in crate::embed) fn server_config(
     // cluster.
     let stored = identity_in(&dir.server().join("member"));
     let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
-    // Refuse data of another cluster. Refuse missing data if the server once had some; the two arms for that differ only in their remedy.
+    // Refuse data of another cluster. Refuse missing data if the server has run here, or `needs_data`; the two arms for that differ only in
+    // their remedy.
     match (stored, raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
             return wrong(format!(

@@ -381,9 +381,9 @@ impl StoreProber {
         let router = &self.targets.router;
         // A healthy local server stays in use. After a fault it needs several good probes in a row.
         let is_healed = fault.is_none() && (router.uses_member() || self.healthy_probes >= RECOVERED);
-        // The other servers are used if one of them has a quorum. Otherwise the local member is preferred, because it still serves
-        // serializable reads. The exceptions are a learner, which may have no data yet, and a member that fails even those reads while
-        // another server answers them.
+        // The other servers are used if one of them has answered the linearizable read. Otherwise the local member is preferred, because it
+        // still serves serializable reads. The exceptions are a learner, which may have no data yet, and a member that fails even those
+        // reads while another server answers them.
         let is_usable = |remote: &ProbeOutcome| is_learner || remote.found.is_ok() || (remote.can_read && !local.can_read);
         let remote = if is_healed { None } else { remote.filter(is_usable) };
 
@@ -480,8 +480,8 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
     };
 
     // Each answer pairs the outcome of the linearizable read with whether the serializable read has succeeded. Either one makes the store
-    // readable. The linearizable read alone has an answer in two cases: permission is denied, which only that read counts as an answer; or
-    // it has succeeded after the token was renewed.
+    // readable. The first can be `Ok` although the second has failed: a denied permission counts as an answer only for the linearizable
+    // read, and the token may have been renewed in time for only that read.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
     let mut found = Vec::new();
     let mut failures = Vec::new();

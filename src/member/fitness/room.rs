@@ -16,8 +16,9 @@
 //! - While the cluster needs a follower to commit, that follower never refuses entries to save its reserve.
 //!
 //! # Caveats
-//! - A follower that may refuse puts still accepts the first 1 MiB of them after its disk has filled up. When all disks fill up at once, a
-//!   compaction follows the last few puts in the log, and must reach the follower. See `RaftService::protect_reserve`.
+//! - A follower that may refuse puts still accepts the first 1 MiB of them after its disk has filled up. If all disks fill up at once, the
+//!   compaction that frees space comes after the last few puts in the log, so refusing those would block it. See
+//!   `RaftService::protect_reserve`.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -59,7 +60,7 @@ fn takes_puts(condition: &Condition) -> bool {
 
 impl Fitness {
     /// Whether full disks prevent puts. That is so if all of these hold:
-    /// - Some voter's disk is full. A voter may also fail to take puts for another reason, such as lag.
+    /// - Some voter's disk is full. Without this condition, other causes, such as lag, would be blamed on the disks.
     /// - The connected voters are a quorum.
     /// - The voters that can take puts are not a quorum.
     pub fn is_quorum_full(&self) -> bool {

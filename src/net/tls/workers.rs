@@ -4,7 +4,7 @@
 //! use the runtime's blocking pool, where a peer's handshake would wait behind long reads.
 //!
 //! # Invariants
-//! - Jobs run in order, and a job whose caller has given up is skipped. The queue is therefore bounded by the handshakes in progress.
+//! - Jobs start in order, and a job whose caller has given up is skipped. The queue is therefore bounded by the handshakes in progress.
 //! - The threads start with the first job. Dropping [`Workers`] joins them, so a job must not own the `Workers`: its thread would join
 //!   itself.
 

@@ -50,7 +50,7 @@ impl MemberClient {
         Ok((file, last))
     }
 
-    /// Fetches a snapshot without storing it, which proves that the member can read all of its state.
+    /// Fetches a snapshot without storing it, which proves that the other member can read all of its state.
     ///
     /// # Errors
     /// See [`FetchError`].
@@ -104,8 +104,8 @@ impl MemberClient {
                     continue;
                 }
                 Ok(_) => ("a snapshot chunk failed its checksum".into(), false),
-                // If a call fails before any chunk has arrived, the member is probably down, so let the caller try the others first.
-                // `FailedPrecondition` means that the member rejects the caller's identity, which a retry would not change.
+                // If a call fails before any chunk has arrived, the peer is probably down, so let the caller try another one first.
+                // `FailedPrecondition` means that the peer rejects this member's identity, which a retry would not change.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
 
