@@ -80,8 +80,8 @@ pub(crate) struct Proxy {
 enum MemberList {
     /// The store's answer, unchanged.
     Members,
-    /// The store's answer, with this URL of the proxy added. For etcd's Go client in a long-running program, it replaces the voters' client
-    /// URLs.
+    /// The store's answer, with this URL of the proxy added. If the caller is etcd's Go client in a long-running program, the URL replaces
+    /// the voters' client URLs instead.
     MembersWith(String),
     /// The registered proxies, in place of the members.
     Proxies(Box<Proxies>),

@@ -466,7 +466,7 @@ async fn run(
         stop: stop.clone(),
         deadline: Mutex::default(),
     });
-    // If the caller has cancelled the start, the guard is dropped unread, and stops the member.
+    // If the caller has abandoned the start, the guard is dropped unread, and stops the member.
     if let Some(started) = started.take() {
         drop(started.send(Ok((running.clone(), stop.clone().drop_guard()))));
     }

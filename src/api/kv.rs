@@ -79,10 +79,9 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
     Ok(RangeResponse { kvs: fetching.await?, ..answer.collect()? })
 }
 
-/// Identifies the caller again, after its read failed with `refused`: either users or roles have changed since the token was issued
-/// (`AuthOldRevision`), or authentication is enabled and the call has no user (`UserEmpty`). The credentials may be valid despite that
-/// error. The users may have changed while the read waited, or this member may not have applied the latest changes yet. etcd retries such
-/// reads too.
+/// Identifies the caller again, after its read failed with `refused`. That error is `AuthOldRevision` if users or roles have changed since
+/// the token was issued, and `UserEmpty` if authentication is enabled and the call has no user. The credentials may still be valid: the
+/// users may have changed while the read waited, or this member may not have applied the latest changes yet. etcd retries such reads too.
 ///
 /// # Errors
 /// `refused`, if the recheck yields the same caller.

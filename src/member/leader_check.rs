@@ -13,7 +13,7 @@
 //! calls fails or is late, it asks the remaining voters. Once per heartbeat interval it asks all voters, to learn which are fastest.
 //!
 //! # Invariants
-//! - Only messages sent after the check began count.
+//! - Only messages that were sent after the reads began count. That includes a follower's request for its own reads.
 //! - The entry that `read_entry` returns is at least as new as any entry that a client has seen at any member before the check began.
 
 use std::collections::BTreeSet;

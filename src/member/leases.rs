@@ -5,7 +5,7 @@
 //! the log. Followers batch their clients' renewals and forward them to the leader, as they do with commands.
 //!
 //! A new leader restarts each lease from its full TTL. So that a long lease still expires while leaders keep changing, the leader
-//! periodically logs its remaining time as a *checkpoint*, from which the next leader resumes.
+//! periodically logs the lease's remaining time as a *checkpoint*, from which the next leader resumes.
 //!
 //! ```text
 //! keep-alive of 7, 8 at b:   b --Renew [7, 8]--> a (leads): TTLs 60, 0 (no such lease)
@@ -211,7 +211,7 @@ impl LeaseKeeper {
     /// `NotLeader`; `TimeoutLeaderFail` if this member may have been deposed; `LeaseNotFound`.
     fn try_renew(&self, id: i64, asked: Instant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
-        // The lessor is *primary* while its clocks run.
+        // The lessor is *primary* while its clocks run. Otherwise `lessor.renew` below fails with `NotLeader`.
         if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_planted_bug(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
         }
@@ -323,7 +323,7 @@ impl LeaseKeeper {
     }
 
     /// Returns an id for a new lease. It is positive, so that it prints the same whether a client treats it as signed or unsigned. As in
-    /// etcd, a member's ids ascend, so leases granted together are stored together.
+    /// etcd, the ids that one member picks ascend, so leases granted together are stored together.
     pub(super) fn unused_id(&self) -> i64 {
         let next = self.next_id.get_or_init(|| AtomicU64::new(environment::random()));
         loop {

@@ -119,7 +119,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
                 .extend(call.headers.iter().filter(|(name, _)| *name == BACKUP).map(|(name, value)| (name.clone(), value.clone())));
             forward_transfer(&proxy.caller(&call), &call, methods::SNAPSHOT, request, &metadata).await
         });
-    // Like a member without a leader, a proxy without its store still serves some reads.
+    // The Health service reports `Serving` even without the store: like a member without a leader, the proxy still serves some reads.
     router = health::add_methods(router, &proxy.stop, Arc::new(|| health::constant(ServingStatus::Serving)));
 
     router = if proxy.client.is_of_embedded_node() {
@@ -248,6 +248,7 @@ impl Proxy {
                 }
             }
         }
+        // A read-only Txn that gets here raises `written` too.
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
     }
 
@@ -334,8 +335,8 @@ impl Proxy {
         kv::check_range_stream(&request)?;
         let (response, ticket) = self.range_within(&call, &request).await?;
         let response = RawMessage::of(&RangeStreamResponse { range_response: Some(response) });
-        // The ticket holds the memory that was reserved for the response. Keep it until the connection takes the response, and is charged
-        // for that memory.
+        // The ticket holds the memory that was reserved for the response. Keep it until the connection takes the response; from then on,
+        // the connection is charged for that memory.
         let take = async move {
             drop(ticket);
             Ok(response)

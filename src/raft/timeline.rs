@@ -87,7 +87,7 @@ impl TimelinePoint {
     }
 
     /// Identifies the timeline. The cluster id is part of it, because `--force-new-cluster` in an earlier release changes the cluster id
-    /// without forking the timeline.
+    /// but keeps the timeline's id.
     pub(crate) fn key(&self) -> (u64, u64) {
         (self.cluster_id, self.timeline)
     }
@@ -193,7 +193,8 @@ impl Timeline {
             return None;
         }
 
-        // Move only the URLs of voters that have left. `peer_urls` may also hold URLs from the member list of a restore, and those stay.
+        // Move the URLs of voters that have left to `former_urls`. `peer_urls` may also hold URLs from the member list of a restore, and
+        // those stay.
         let removed = self.peer_urls.extract_if(.., |url| before.contains_key(url) && !after.contains_key(url));
         self.former_urls.extend(removed);
         self.former_urls.retain(|url| !after.contains_key(url));

@@ -113,8 +113,8 @@ async fn keep_following(shared: &Arc<Shared>) {
 /// an error too.
 ///
 /// `member` is the member in this process, if there is one. `is_replaced` is set while the mirror still shows the keys of a store that has
-/// since been restored or replaced. The caller sets the flag, and this function clears it once reads go to a source with the new store's
-/// keys.
+/// since been restored or replaced. The caller sets the flag when the client's epoch ends, and this function sets it if a listing has a
+/// lower revision than the mirror. It is cleared once reads go to a source with the new store's keys.
 async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut bool) -> Result<()> {
     let began = SystemTime::now();
     let before = shared.revision_of(&read(&shared.source));
@@ -156,7 +156,7 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     };
     let watches = shared.prefixes.iter().zip(listings).map(watch).collect();
 
-    // The listing was a linearizable read, so it is the first confirmation of a copy.
+    // A copy's listing is also its first pending confirmation, which takes effect once the copy is installed.
     let confirmation = matches!(source, MirrorSource::Copy(_)).then_some((began, start));
     let mut follower = Follower {
         shared,

@@ -180,7 +180,7 @@ pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &Node
 /// Opens the envelope of the response to this request.
 ///
 /// # Errors
-/// As [`open_request`].
+/// The seal is missing or wrong, the response belongs to another request, or it cannot be read.
 pub(crate) fn open_response(
     token: &Token,
     request: &proto::Envelope,
@@ -271,7 +271,8 @@ fn founder_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     server_from(candidate).filter(|candidate| is_name(&candidate.name))
 }
 
-/// Decodes a server from the membership. Any name is accepted, because the server may have been added by other means than bootstrap.
+/// Decodes a server from the membership. Its name need not pass [`is_name`], because the server may have been added by other means than
+/// bootstrap.
 fn server_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     let proto::Candidate { node, name, peer_url, client_url } = candidate;
     let fits = [&name, &peer_url, &client_url].iter().all(|text| text.len() <= TEXT_MAX);

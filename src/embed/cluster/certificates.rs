@@ -1,8 +1,8 @@
 //! Keeps a node's certificate from the cluster's CA current, and issues certificates to other nodes if this node is a server.
 //!
-//! A server signs its own certificate. A client requests a certificate in its next poll of a server; that poll is authenticated by the
-//! shared token, and needs neither a valid certificate nor a quorum. Servers and clients renew their certificates halfway through the
-//! lifetime, and as soon as another CA has become active.
+//! A server has the CA's key, and so issues its own certificate. A client requests a certificate in its next poll of a server; that poll is
+//! authenticated by the shared token, and needs neither a valid certificate nor a quorum. Servers and clients renew their certificates
+//! halfway through the lifetime, and as soon as another CA has become active.
 //!
 //! The CAs are kept in the cluster *record*, which each node stores outside the Raft log. In the code a CA is an *authority*, and the
 //! *authority time* is the clock by which all nodes activate and retire CAs.

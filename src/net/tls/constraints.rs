@@ -3,8 +3,8 @@
 //! [well-formed](super::encoding::is_well_formed).
 //!
 //! The crate `x509-validator` can check name constraints too, but it refuses every chain with a constraint on e-mail addresses or on
-//! directory names. This module follows Go, and therefore etcd. It always enforces e-mail constraints. It ignores directory name
-//! constraints unless the extension is critical.
+//! directory names. This module follows Go, and therefore etcd. It always enforces e-mail constraints. It never enforces directory name
+//! constraints: it refuses the chain if their extension is critical, and ignores them otherwise.
 
 use std::collections::BTreeSet;
 

@@ -127,7 +127,7 @@ impl StreamProgress {
             watch.part = Part::Reported;
             return self.finish_owed();
         }
-        // Nobody has requested this report. It is dropped if it is behind the watch's position.
+        // Nobody has requested this report. It is passed on only with `is_notified`, and only if it is not behind the watch's position.
         (is_notified && revision == watch.position).then(|| self.answer_separately(vec![(id, revision)]))
     }
 
@@ -149,7 +149,8 @@ impl StreamProgress {
         }
 
         let reported = || self.watches.iter().filter(|(_, watch)| watch.part == Part::Reported);
-        // Give no answer unless some watch has reported. The positions might all be start revisions that the store has not reached.
+        // Give no answer unless some watch has reported. Without a report, the positions might all be start revisions that the store has
+        // not reached.
         reported().next()?;
         // An answer can be no higher than `reached`, and no lower than `floor`: see the invariants.
         let reached = self.watches.values().map(|watch| watch.position).min()?;

@@ -4,8 +4,8 @@
 //! - the timelines that must have stopped writing to the backup store.
 //!
 //! Terms:
-//! - A *participant* is a node or member that has answered the survey.
-//! - A *candidate* is one copy of data found by the survey.
+//! - The *survey* asks the nodes or members for their state and their data. A *participant* is one that has answered.
+//! - A *candidate* is one set of data that the survey has found, such as a server's or a backup.
 //! - A candidate *covers* another if it may replace the other without an operator's choice.
 //! - A side's *head* is the candidate with all the side's writes.
 //!
@@ -32,7 +32,7 @@ use crate::recovery::rule::{self, Loss};
 /// In a fork, this timeline id stands for all timelines of the cluster.
 const ANY_TIMELINE: u64 = 0;
 
-/// The answers of a survey, with the copies and the sides that they show.
+/// The answers of a survey, with the candidates and the sides that they show.
 pub(super) struct Survey<'a> {
     pub participants: &'a [Participant],
     pub candidates: &'a [Candidate],

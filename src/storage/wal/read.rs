@@ -1,5 +1,5 @@
-//! Reading entries, from the cache and from segment files. The lock is held only to collect cached entries and the locations of the others;
-//! the files are read after it is released.
+//! Reads log entries from the cache and from segment files. The lock on the log's state is held only to collect cached entries and the
+//! locations of the others; the files are read after it is released.
 
 use std::io::ErrorKind;
 
