@@ -232,7 +232,7 @@ impl Listener {
         }
     }
 
-    /// Lets the clients of this TCP listener choose between TLS and plain text.
+    /// Lets the clients of a TCP listener choose between TLS and plain text. A Unix socket gets TLS only.
     pub fn with_optional_tls(self, tls: Acceptor) -> Self {
         match self {
             Listener::Tcp(listener, _) => Listener::Tcp(listener, Security::Either(tls)),
@@ -469,7 +469,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
     }
 }
 
-/// Serves one connection, from its first byte.
+/// Serves one connection, from its first byte. `is_health_only` marks a probe connection.
 async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     if usage.is_health_only() {
         // Boxed, so that the probe's future does not enlarge the future of every connection.

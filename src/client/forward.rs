@@ -1,7 +1,8 @@
 //! The client of a [proxy](crate::proxy). It makes calls on behalf of the proxy's callers, and serves them from a mirror where allowed.
 //!
 //! A client's backend is `InProcess` (a member in this process), `Remote`, or `Routed`. A routed client belongs to an embedded node, and
-//! its current *route* leads to the node's own member or to remote servers. A route *is embedded* unless the store is an external etcd.
+//! its current *route* leads to the node's own member or to remote servers. A route *is embedded* unless the store is an external etcd. A
+//! node's client also has a *gate*, which refuses writes and linearizable reads while the node's probes show that they would fail.
 //!
 //! The last two methods are for mirrors: they say whether a mirror can read the member in this process instead of keeping its own copy of
 //! the keys.
@@ -117,7 +118,7 @@ impl Client {
         }
     }
 
-    /// Forwards a watch. Its events are charged to `account`, so a large one may have to wait until memory is available.
+    /// Forwards a watch. Its events are charged to `account`, so a large event may have to wait until memory is available.
     pub(crate) fn forward_watch(&self, request: WatchCreateRequest, account: Account) -> Watcher {
         let cursor = Cursor { account: Some(account), ..Cursor::new(self.namespaced_watch(request), SeenHistory::default()) };
         Watcher::new(self.backend.clone(), self.namespace.clone(), cursor)

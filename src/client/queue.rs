@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Every key under `n/` counts. A key without a lease would be first for ever, so a session that finds such a key ahead of its own fails
-//! with `QueueBlocked`.
+//! with `QueueBlocked`, unless its lease is foreign (see below).
 //!
 //! A member's Lock and Election [services] enter the queues on behalf of clients written in other languages. Those clients renew their own
 //! leases, which are called *foreign* here.
@@ -193,7 +193,7 @@ impl SessionQueue {
         let response = session.retry(|| session.client().txn(txn.clone()).inspect_err(note_failure)).await;
 
         // etcd applies the write that exceeds its quota, so the key may exist despite the error. Delete the key, or it would block the
-        // queue.
+        // queue. The key of a foreign lease is left, because an earlier call may hold the lock with it.
         if response.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoSpace)
             && !session.is_foreign()
             && let (Some(applied), _) = read_first(&session, &RangeRequest::key(&key)).await?
@@ -280,6 +280,7 @@ impl QueueKey {
         // Tell the audit first, so that it does not take the missing key for a lost lock.
         let audit = self.session.audit();
         audit.note_leaving(&self.key);
+        // The permit limits the number of this session's deletions in flight.
         let _permit = self.session.release_permit().await;
         let response = self.session.retry(attempt).await.inspect_err(|_| audit.note_unsettled(&self.key))?;
         audit.note_release(&self.key, self.revision);
@@ -300,7 +301,8 @@ impl QueueEntry {
     /// Waits until the entry is first, and returns the revision at which that was observed.
     ///
     /// # Errors
-    /// `SessionLost` as soon as the key is deleted, with its lease or by another client; else as [`Client::range`] and [`Client::watch`].
+    /// `SessionLost` as soon as the key is deleted, with its lease or by another client; `QueueBlocked`; else as [`Client::range`] and
+    /// [`Client::watch`].
     async fn wait(&self) -> Result<i64> {
         let QueueKey { session, key, revision } = &self.own;
         let client = session.client();

@@ -149,7 +149,7 @@ impl NodeControls {
         self.listed_members.load(Ordering::Relaxed)
     }
 
-    /// Asks to read the log during shutdown. The receiver yields the guard once the server has answered its last call.
+    /// Asks to read the log during shutdown. The receiver yields the guard once the server has answered all calls of its clients.
     pub fn request_last_read(&self) -> oneshot::Receiver<LastRead> {
         let (sender, receiver) = oneshot::channel();
         *lock(&self.last_reader) = Some(sender);

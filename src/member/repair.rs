@@ -132,7 +132,9 @@ impl StateRepair {
             }
             self.ctx.next_tick(POLL_INTERVAL).await;
 
-            // A stuck state is discarded only after `STUCK_TIME`. That timer runs only while some peer could supply a replacement.
+            // `discard_for` is a source for whose state this member should discard its own. It is `None` even for a stuck state if
+            // discarding is unsafe or unnecessary, or would not help. The state is discarded once there has been such a source for
+            // `STUCK_TIME`.
             let discard_for = in_turn(self.sources_to_discard_for().await, failures);
             stuck_since = if discard_for.is_some() { Some(stuck_since.unwrap_or_else(Instant::now)) } else { None };
             if Instant::now() < retry_at {
@@ -150,8 +152,8 @@ impl StateRepair {
 
             // The state needs a replacement if it is blocked, or if a reader or writer has found damage in it.
             let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
-            // If `discard_for` has a source, the state must be removed before a fetch. Discarding only removes the state, which is then
-            // blocked but no longer stuck, so a later iteration takes the second arm, and fetches the replacement.
+            // The first arm only removes the state. The state is then blocked but no longer stuck, so a later iteration takes the second
+            // arm, and fetches the replacement.
             let outcome = match discard_for {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // Do not fetch a state while the leader offers a snapshot, which repairs the state as well.

@@ -1,8 +1,8 @@
 //! TLS: connection admission, and authentication of both sides.
 //!
-//! [`Tls::open`] reads the configured files once. It builds an [`Acceptor`] for the listeners of each *plane* (client ports or peer ports),
-//! and a [`Connector`] for connections to other members. [`connector`] builds a connector for a client. [`peers`] builds an acceptor and a
-//! connector for a node that has no member yet.
+//! [`Tls::open`] reads the configured files at startup. It builds an [`Acceptor`] for the listeners of each *plane* (client ports or peer
+//! ports), and a [`Connector`] for connections to other members. [`connector`] builds a connector for a client. [`peers`] builds an
+//! acceptor and a connector for a node that has no member yet.
 //!
 //! rustls implements the protocol, with *ring* for cryptography. *ring* needs only a C compiler to build. The alternative, aws-lc-rs, needs
 //! CMake and several times the code, and adds only hybrid key exchanges and FIPS, which quorate does not need. Certificates are verified by

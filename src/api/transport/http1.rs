@@ -150,8 +150,8 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
     };
 
     // Let such a client close the connection first, so that it does not lose the response. A stopping server skips this wait, because an
-    // idle client may take long to notice that its connection has ended. A full port skips it too, because it needs its few remaining slots
-    // for health checks.
+    // idle client may take long to notice that its connection has ended. The wait is also skipped if a full port has admitted the
+    // connection for one health check (`is_health_only`), because the port has few such slots.
     if may_have_input && !usage.is_health_only() {
         tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! The commands `quorate backup`, `restore`, `import`, `export` and `inspect`.
 //!
-//! The exit code is 1 if the command failed, or if a listed backup or the inspected directory is damaged. `import --check` exits with 3 if
-//! a server would refuse the import.
+//! The exit code is 1 if the command failed, if a listed backup is damaged or unreadable, or if the inspected directory is damaged. If a
+//! server would refuse the import, `import --check` exits with 3.
 
 mod import_check;
 mod inspection;

@@ -92,7 +92,7 @@ impl RemoteBackend {
         }))
     }
 
-    /// Sends one request, and returns the stream of responses. The stream does not fail over.
+    /// Sends one request, and returns the stream of responses. Opening it has the retries of `call`, but an open stream does not fail over.
     pub async fn stream(
         &self,
         method: Method,

@@ -53,7 +53,7 @@ impl Session {
                     let has_changed = tokio::select! {
                         biased;
                         has_changed = self.unless_lost(watch) => has_changed?,
-                        // Polling has seen a change. Yield `false` anyway, so that the next read of this loop confirms it.
+                        // Yield `false` even if polling has seen a change, so that the next read of this loop confirms it.
                         () = self.poll_while(key, &condition) => false,
                     };
                     if has_changed {
@@ -68,8 +68,8 @@ impl Session {
         }
     }
 
-    /// Polls a key whenever the client's watches are cut off. Returns once the key is deleted or fails the condition. The caller keeps its
-    /// watch meanwhile, because the watch may reveal a restore when it resumes.
+    /// Polls a key whenever the client's watches are cut off. Returns once the key is deleted or fails the condition, or the client stops.
+    /// The caller keeps its watch meanwhile, because the watch may reveal a restore when it resumes.
     async fn poll_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) {
         let client = self.client();
         while client.sleep(POLL_INTERVAL).await.is_ok() {

@@ -141,7 +141,7 @@ pub(crate) async fn run(mut config: EmbedConfig, machine: Arc<dyn Machine>) -> R
     let (sender, start) = oneshot::channel();
     let mut started: Started = Some(sender);
 
-    // After its start, the supervisor reports a failure to its host instead of returning it.
+    // The supervisor returns a failure of its start. It reports a later failure to its host instead, so `host` waits only for that.
     let host = async {
         let Ok(Ok(mut running)) = start.await else { return pending().await };
         let failure = running.failed.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());

@@ -56,7 +56,7 @@ impl Fitness {
         let is_state_stalled = state_steps.current() >= limit;
 
         // The rows that test `leading_problem` hold only for the most serious reason not to lead. So none of them holds for a stopping or
-        // quarantined member; its health has separate fields for those two states.
+        // quarantined (corrupt) member; its health has separate fields for those two states. Only the leader can detect `NotReplicating`.
         let leading_problem = self.problem();
         let own = first_that_holds([
             (leading_problem == Problem::Rebuilding, Problem::Rebuilding),

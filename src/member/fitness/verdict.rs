@@ -176,7 +176,7 @@ impl LeaderView {
     }
 
     /// Whether a follower is fit, keeps up, and reaches a quorum of fit voters. This leader counts towards that quorum only if it is fit
-    /// now, because the follower's report may predate the leader's problem.
+    /// now and can commit, because the follower's report may predate the leader's problem.
     fn can_replace(&self, follower: &Follower) -> bool {
         let is_fit = self.can_commit && self.condition.problem() == Problem::None;
         // The second argument is the voter to leave out of the quorum.

@@ -216,8 +216,8 @@ impl Settings {
         Ok(ClientSide { config: Arc::new(config), expiries })
     }
 
-    /// The expiries of a loaded chain, and of its CA if the CA is from a file. `cert_name` is the setting that names the chain's file.
-    /// The chain is left out if any server is trusted, as with generated certificates, which are not verified.
+    /// The expiries of a loaded chain, and of its CA if the CA is from a file. `cert_name` is the setting that names the chain's file. The
+    /// chain is left out with `trusts_any_server`, which is set for generated certificates, because those are not verified.
     fn expiries(&self, cert_name: &str, chain: &[CertificateDer<'_>], trusted: Option<&TrustedCertificates>) -> Vec<Expiry> {
         let chain = if self.trusts_any_server { &[] } else { chain };
         let from_file = trusted.filter(|_| self.files.trusted_ca_file.is_some());

@@ -56,6 +56,7 @@ impl RangeWalk {
 
         let Some(hit) = self.next() else { return Ok(None) };
         let cached_size = self.store.history().reader().cached_size(hit.revision);
+        // No disk read is needed if the record is cached, or if the index has supplied the whole pair (`kv`), as it may for `keys_only`.
         self.uncharged_work = if hit.kv.is_some() || cached_size.is_some() { 1 } else { DISK_WORK };
         // The cached size includes the value, so it does not apply to `keys_only`.
         match cached_size.filter(|_| !self.keys_only) {

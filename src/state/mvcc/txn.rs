@@ -354,6 +354,7 @@ fn do_put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse> 
         _ => request.lease,
     };
     writer.put(&request.key, &value, lease);
+    // `count_pair` tallies the pair, and returns `None` if this member omits it from the response; see `range_in`.
     let prev_kv = prev.filter(|_| request.prev_kv).and_then(|kv| writer.count_pair(kv));
     Ok(PutResponse { header: header(writer.at()), prev_kv })
 }
@@ -665,7 +666,8 @@ fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<u
 /// Counts the keys of a range that existed at a revision, up to `limit`. Only these keys are charged as work, because the outcome must be
 /// the same on all members. The index holds other keys too, but their number depends on how far this member's compaction has got.
 fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, budget: &mut Budget) -> Result<usize> {
-    // A single key is not charged, because the limit on the number of operations already bounds that cost.
+    // A single key counts as 1 even if it is missing. It is not charged, because the limit on the number of operations already bounds that
+    // cost.
     let Some((start, end)) = range.span() else { return Ok(1) };
     let found = writer.state.index.range(start, end).filter(|(_, entry)| entry.at(at).is_some());
     let count = found.take(limit.min(WORK_MAX)).count();

@@ -53,7 +53,7 @@ impl WatchAnswer {
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
         // A response with several batches never needs a reader, because `split_off_excess` keeps batches together only if all are cheap to
-        // encode. That stays true even if another stream, which shares the batch, finds memory short and marks the batch as large.
+        // encode. Another stream that shares a batch may mark it as large later, for lack of memory, but by then its encoding is cached.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
@@ -85,6 +85,7 @@ impl WatchAnswer {
                 // `cost` is the size of the events plus the fixed overhead that a queue charges for a batch.
                 false => batch.cost - BATCH_OVERHEAD,
             };
+            // An empty response has room for any batch.
             if !limits.has_room(bytes, size) {
                 break;
             }
