@@ -62,7 +62,7 @@ impl Api {
         StatusResponse {
             header: Some(member.header_now()),
             version: ETCD_VERSION.into(),
-            // The files lag behind the state in memory, and dashboards divide by this size.
+            // The files lag behind the state in memory. Report at least the bytes in use, because dashboards divide those by this size.
             db_size: signed(stats.disk_bytes.max(stats.in_use_bytes())),
             leader,
             raft_index: member.committed().max(applied),
@@ -150,7 +150,7 @@ impl Api {
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
             let Some(blob) = blob else { return Ok(None) };
             let next = backup.next().await?;
-            // For a backup the size is an estimate. Report 0 remaining bytes only at the end, because some clients stop reading at 0.
+            // In the backup format, the size is an estimate. Some clients stop reading at 0 remaining bytes, so report 0 only at the end.
             let left = if next.is_some() { left.saturating_sub(blob.len() as u64).max(1) } else { 0 };
             let response = SnapshotResponse { blob, remaining_bytes: left, ..SnapshotResponse::default() };
             Ok(Some((response, (next, left, backup, permit))))

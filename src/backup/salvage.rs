@@ -141,7 +141,8 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     history.sync()?;
     history.backend().close();
 
-    // Unless the versions have shown that all keys are current, any key without an intact put after the last loss may be stale.
+    // Unless the versions have shown that all keys are current, any key without an intact put after the last loss may be stale. If no loss
+    // was located, that is every key.
     let last_loss = losses.revisions.last().map_or(newest, |lost| *lost.end());
     Ok(Salvage {
         lost_records: losses.records,

@@ -80,7 +80,7 @@ pub struct NodeSummary {
     pub name: String,
     /// The node's role. A node counts as a server as soon as it is promoted.
     pub role: Role,
-    /// Whether the node votes; false for a server that is still fetching the data.
+    /// Whether the node votes. A promoted server normally votes only once it has fetched the data.
     pub votes: bool,
     /// Whether the node's server leads.
     pub is_leader: bool,

@@ -54,8 +54,8 @@ pub(super) struct Ambiguity {
     pub note: Option<String>,
 }
 
-/// Examines the log of the data directory `dir`. `version` is the cluster's major and minor version, or `None` if etcd has not decided it.
-/// `is_alone` is set if the cluster has no other member.
+/// Examines the log of the data directory `dir`. `version` is the cluster's major and minor version, or `None` if etcd has not decided it,
+/// which counts as a version before 3.7. `is_alone` is set if the cluster has no other member.
 ///
 /// # Errors
 /// `Corrupt` if a file is damaged; `Io`.

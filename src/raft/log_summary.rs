@@ -34,8 +34,8 @@ impl LogEnd {
 }
 
 /// Whether an entry may change keys or users on a client's behalf. The expiry or revocation of a lease does not count, because the lease
-/// would also expire in a cluster that replaces this one. The creation of the root user by a new cluster's own members does not count
-/// either. An entry that cannot be decoded counts as a write.
+/// would also expire in a cluster that replaces this one. Nor does a change of users by a member itself (`is_host`), such as the creation
+/// of a new cluster's root user. An entry that cannot be decoded counts as a write.
 pub(crate) fn is_write(entry: &LogEntry) -> bool {
     let writes = |command: &Command| {
         let is_by_member = command.caller.as_ref().is_some_and(|caller| caller.is_host);

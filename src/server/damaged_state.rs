@@ -1,8 +1,8 @@
 //! Replaces a state that is found damaged at startup, from the member's own log or from another member's snapshot. The old state is *set
 //! aside* by renaming its directory.
 //!
-//! The state is the result of applying the log. If it is lost or damaged, a member without peers can only refuse to start, because its log
-//! does not go back far enough. A member with peers rebuilds the state in one of two ways:
+//! The state is the result of applying the log. If it is damaged, or lacks entries that were purged, a member without peers refuses to
+//! start; its log normally does not go back far enough for a rebuild. A member with peers rebuilds the state in one of two ways:
 //!
 //! ```text
 //! log starts at entry 1      state -> state.damaged-1; Raft starts on an empty state, and reapplies the committed entries
@@ -144,6 +144,7 @@ pub(super) async fn replace_state(
     };
 
     let log = opener.wal.log_state();
+    // This is stricter than `check_log_exists`: to rebuild the state, the log must have both a vote and a last entry.
     if log.vote.is_none() || log.last.is_none() {
         let what = "it is empty, and the state is damaged, too".to_owned();
         tracing::error!(error = %err, "the state cannot be opened");
@@ -171,8 +172,8 @@ fn last_resort(config: &Config) -> String {
     format!("restore a backup, or save the intact data with `quorate inspect --data-dir {} --save FILE --salvage`", dir.display())
 }
 
-/// Sets the damaged state aside. Does nothing unless `had_state`: the directory then holds only the empty state that this start has
-/// created.
+/// Sets the damaged state aside. Does nothing if `had_state` is false, because the directory then holds only the empty state that this
+/// start has created.
 fn set_aside(dir: &DataDir, had_state: bool) -> Result<()> {
     if had_state && let Some(aside) = dir.set_state_aside()? {
         tracing::warn!(aside = %aside.display(), "the damaged state was set aside; a salvage needs it back at member/state");

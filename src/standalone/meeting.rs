@@ -12,6 +12,8 @@
 //! - The cluster of one member claims to replace the cluster of the other.
 //! - Both clusters claim to replace the same third cluster.
 //!
+//! A claim that rests only on an automatic restore from the other's backups needs more evidence; see `Sources::is_foreign_self_restore`.
+//!
 //! [`is_copy`] is a separate check before a start: it detects a data directory that was copied from another deployment.
 
 use super::directory;
@@ -71,7 +73,8 @@ impl Visitor<'_> {
 }
 
 /// Whether the directory was copied from a member of another deployment: neither its stored peers, at `peer_urls`, nor its own stored URLs
-/// have an address in common with the settings. Such a member would dial the original's peers.
+/// have an address in common with the settings. Such a member would dial the original's peers. Always false with `--force-new-cluster`,
+/// without `initial-cluster`, or without stored peers.
 pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String]) -> Result<bool> {
     let advertised = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
     let configured: Vec<String> = listed(config).into_iter().flat_map(|peer| peer.peer_urls).chain(advertised).collect();
@@ -84,7 +87,7 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
     }
 
     // `initial-cluster` may date from before the cluster grew, so the member's own URLs can still show that the directory is no copy. If it
-    // has not stored them yet, the unknown peers decide. Try the verdict file first, because the state is costly to open.
+    // has not stored them yet, the directory counts as a copy. Try the verdict file first, because the state is costly to open.
     let dir = directory::server(config);
     let own_urls = environment::try_blocking(move || {
         if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {

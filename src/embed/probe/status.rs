@@ -68,7 +68,7 @@ impl ClientStatus {
 
         let mut servers: Vec<_> = servers.collect();
         servers.sort_by(|a, b| a.member.name.cmp(&b.member.name));
-        // Several addresses of one name may lead to the same server.
+        // One endpoint's host name may have several addresses that lead to the same server.
         servers.dedup_by(|a, b| a.member == b.member && a.answer.is_ok() == b.answer.is_ok());
         (servers, best.map(|(_, status, _)| status.clone()).filter(|status| status.header.is_some()))
     }

@@ -242,7 +242,7 @@ impl Link {
 
     fn set_condition(&self, condition: Condition) {
         let mut state = lock(&self.state);
-        // Ignore a late report from a control stream that is already out of use.
+        // Without a control stream, this is a late report from one that is already out of use, so store no condition.
         state.condition = state.stream(Lane::Control).is_some().then_some(condition);
     }
 

@@ -201,7 +201,8 @@ pub(crate) struct RangeScan {
     limit: usize,
     /// The sort target, and whether the order is descending. `None` keeps the index's order.
     sort: Option<(SortTarget, bool)>,
-    /// Whether to apply the limit before the sort. etcd applies the limit first if a request has a sort target without an order.
+    /// Whether the walk stops collecting at the limit (plus one key), so that only those keys are sorted. etcd does that if a request has a
+    /// sort target without an order. With a filter, the walk collects all keys anyway.
     limit_before_sort: bool,
     filter: Filter,
     keys_only: bool,

@@ -208,7 +208,7 @@ impl History {
 
         // The tail packs the tombstones of a large delete into blocks. A packed block without dead records goes into the draft unchanged.
         // `items` collects all other records since the last packed block. `leading` gets the records before the first packed block. They
-        // are kept apart because only they are adjacent to the small blocks at the end of the map, and may be merged with those blocks.
+        // are kept apart because only they are adjacent to the last blocks of the map, and may be merged with those blocks.
         let mut leading = None;
         let mut items = Vec::new();
         for tail_item in sets.iter().flat_map(|set| &set.records) {
@@ -284,8 +284,8 @@ impl History {
         }
     }
 
-    /// Packs new records into blocks. The small blocks at the end of the map are repacked with the new records if together they fill a
-    /// block, unless that would only copy a single block.
+    /// Packs new records into blocks. The last blocks of the map, as many as fit into one block, are repacked with the new records if
+    /// together they fill a block, unless that would only copy a single block.
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
         // Whether `records` records, which take `cost` bytes, fit into one block without reaching its record limit.

@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 use super::types::cluster_of;
 use super::{Ballot, Decision, Effect, EntryStatus, Mandate, NodeId, NodeInfo, NodeRequest, PaxosNode};
 
-/// Timeout for a proposal, in ticks. It doubles with each of the first four failures, because disks and networks may be slow. Like the
-/// other delays, it is multiplied by `stretch`, a factor that grows with the length of the list.
+/// Timeout for a proposal, in ticks. It doubles with each of the first four failures, because disks and networks may be slow. Like
+/// [`RANK_TICKS`], it is multiplied by `stretch`, a factor that grows with the length of the list.
 pub const ATTEMPT_TICKS: u64 = 20;
 
 /// Ticks by which each node delays its proposal relative to the node listed before it, so that usually only one proposes.
