@@ -372,8 +372,9 @@ impl Member {
     /// Waits until the member can take requests. Only a member that is alone in its cluster has to wait: until it has elected itself and
     /// applied its log, which `is_sole_voter` implies.
     ///
-    /// A member with peers returns at once, because the peers may not have started yet; its requests wait for a quorum instead. So does a
-    /// member that has joined an existing cluster (`identity.joined`), which may know no peers until the leader contacts it.
+    /// A member with peers returns at once, because the peers may not have started yet; its requests wait for a quorum instead. A member
+    /// that has joined an existing cluster (`identity.joined`) also returns at once, although it may know no peers until the leader
+    /// contacts it.
     pub async fn ready(&self) -> Result<()> {
         let mut metrics = self.ctx.raft.metrics();
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {

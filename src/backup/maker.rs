@@ -209,7 +209,7 @@ impl BackupMaker {
     }
 
     /// Whether this process is responsible for scheduled and continuous backups now. A fenced cluster leaves the store to the cluster that
-    /// caused the fence.
+    /// caused the fence. On a node, `leads` includes the check for a fence.
     pub fn is_on_duty(&self) -> bool {
         match &self.scope {
             BackupScope::Member { .. } => true,
@@ -439,7 +439,8 @@ impl BackupMaker {
     }
 }
 
-/// Warns of backups that look like predecessors of the `new` backup, but that retention will not remove.
+/// Warns of backups that look like predecessors of the `new` backup, but that retention will not remove. Also warns if the new backup is
+/// plain text while the store has encrypted ones.
 fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retention) {
     if !new.is_encrypted() && stored.iter().any(BackupInfo::is_encrypted) {
         tracing::warn!("{FORGOTTEN_KEY}");

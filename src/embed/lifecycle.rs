@@ -23,7 +23,7 @@
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.
-//! - Once it has started, a supervised node gives up only if it was removed, its configuration or state file is unusable, or it is the only
+//! - Once it has started, a supervised node gives up only if it was evicted, its configuration or state file is unusable, or it is the only
 //!   server and has failed.
 
 use std::convert::Infallible;
@@ -600,7 +600,7 @@ impl Supervisor<'_> {
     }
 
     /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
-    /// records a departure. (This answer is unrelated to the verdict between two clusters.)
+    /// records a departure.
     ///
     /// That task records `Departure::Outdated` only while `set_outdated(true)` is in effect. An answer after the wait thus does not count,
     /// because an operator may have put the data back by then. An unsupervised node never sets the flag, so it departs as `Outdated` only

@@ -34,7 +34,7 @@ const CONFIRMING_POLLS: u32 = 3;
 /// sent no heartbeat to answer, and may have been paused too. [`POLLS`] polls take one election timeout.
 const RESUMING_POLLS: u32 = POLLS;
 
-/// The number of consecutive polls for a [`Reason::FewerReached`] verdict, by which another member reaches more voters than this leader. It
+/// The number of consecutive polls for a [`Reason::FewerReached`] verdict: another member reaches more voters than this leader. The number
 /// is higher because members notice a failed link at different times.
 const FEWER_REACHED_POLLS: u32 = 2 * POLLS;
 
@@ -240,8 +240,8 @@ impl LeadershipTransfer {
         }
         let machine = &self.ctx.machine;
         if !is_ready || (machine.is_corrupt(to) && !machine.is_all_corrupt()) {
-            // Refuse a transferee that is silent, lags far, or is known to be corrupt while the majority is not. Nothing is proposed during
-            // a transfer, so the transfer must be short.
+            // Refuse a transferee that is silent or lags far: nothing is proposed during a transfer, so the transfer must be short. Also
+            // refuse a corrupt one, unless the alarms leave it unknown which state is correct (`is_all_corrupt`).
             return Err(ApplyError::TimeoutLeaderTransfer.into());
         }
         Ok(())

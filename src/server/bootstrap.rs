@@ -112,8 +112,8 @@ pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme)
     Ok(members)
 }
 
-/// Returns the initial members under the id scheme that assigns `id` to one of them. The scheme is not fixed, because an interrupted first
-/// start may have run another release.
+/// Returns the initial members under `Sha1` if that scheme assigns `id` to one of them, and otherwise under `Sha256`. The scheme is not
+/// fixed, because an interrupted first start may have run another release.
 pub(super) fn initial_members_with(config: &Config, peer_urls: &[Url], id: u64) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let members = initial_members(config, peer_urls, IdScheme::Sha1)?;
     if members.iter().any(|(other, ..)| *other == id) { Ok(members) } else { initial_members(config, peer_urls, IdScheme::Sha256) }
@@ -342,6 +342,7 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
         let Some(ours) = [&preferred, &legacy].into_iter().find(|ours| ours.cluster_id == reply.cluster_id) else { continue };
         let found = reply.members.iter().find(|member| member.id == ours.member_id);
         match found {
+            // Unlike for a joining member, `votes` proves nothing here: an initial member is a voter before it has ever run.
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
             None if !reply.members.is_empty() => return Err(removed(ours.member_id)),

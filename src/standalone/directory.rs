@@ -1,7 +1,7 @@
 //! Reads and changes the data directory while no server runs.
 //!
-//! The directory is locked only during a change, and read anew for each decision. So a member that waits without data notices a disk that
-//! is mounted late, or a restore by the operator, and stops waiting.
+//! The directory is locked only while it is read or changed, and is read anew for each decision. So a member that waits without data
+//! notices a disk that is mounted late, or a restore by the operator, and stops waiting.
 //!
 //! The data of a former member is *set aside*: it is moved to a subdirectory `old-<time>`, and kept. A *retired* member is marked as
 //! removed, and never runs again. A *staged* member is one that a recovery has built in a subdirectory, but has not installed yet.

@@ -55,7 +55,7 @@ impl Printer {
     /// Takes the next bytes of the message, and returns the next part of its JSON.
     ///
     /// # Errors
-    /// Internal, if the bytes are not a message of this type.
+    /// Internal, if the bytes are not a message of this type. A malformed field head, however, counts as incomplete, and stays buffered.
     pub fn print(&mut self, bytes: &[u8]) -> Result<Vec<u8>, Status> {
         self.buffer.extend_from_slice(bytes);
         while let Some(open) = self.open.last_mut() {

@@ -113,7 +113,7 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
     summarize(known)
 }
 
-/// Counts the clients that have not *departed*, that is, were heard from in the last day. Names the troubled ones: first those that answer
+/// Counts the clients that were heard from in the last day; the others have *departed*. Names the troubled ones: first those that answer
 /// but have a full disk, then the silent ones.
 pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     known.retain(|client| !client.has_departed());

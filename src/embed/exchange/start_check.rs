@@ -12,8 +12,8 @@
 //!   Its report has `is_checking` set.
 //! - A sole server, whose directory may have been rolled back, and which needs no vote to accept writes.
 //!
-//! Any other server that restarts only asks whether a recovery has replaced its cluster, because a majority that returns together would
-//! accept writes too. The wait is short, and silence lets the server start: a restart needs no network.
+//! Any other server that restarts only asks whether a recovery has replaced its cluster, because a majority of the replaced servers that
+//! restart together could otherwise accept writes. The wait is short, and silence lets the server start: a restart needs no network.
 //!
 //! A server leaves the decisions about other clusters to its *arbiter*. The arbiter runs the checks of a start in the order of the
 //! [lifecycle](crate::recovery::lifecycle), and applies the [recovery rule](crate::recovery::rule). That rule compares *profiles*, the
@@ -66,7 +66,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     let Some(known) = node.known() else { return };
     let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
     // `wait` is how long addresses that do not answer are retried. It is zero unless this server may run on a copied directory, or is the
-    // sole server.
+    // sole server and can be reached from other machines.
     let mut wait = if node.report().is_checking { CHECK_TIMEOUT } else { Duration::ZERO };
     if is_sole && !config.is_on_loopback() {
         // `JOIN` may list no other server. The server then learns of the others only when they poll it, so it also waits for their polls.

@@ -41,7 +41,7 @@ impl Sled {
     /// Applies a batch, drawing on the reserve if the disk is full.
     pub(super) fn commit(&self, batch: &WriteBatch) -> Result<()> {
         let bytes = batch.bytes();
-        // A batch that puts few bytes is taken to free space, as deletes do. So it may use even the last part of the reserve.
+        // Assume that a batch that puts few bytes frees space, as deletes do. So it may use even the last part of the reserve.
         let frees_space = batch.puts.iter().map(|(_, value)| value.len()).sum::<usize>() <= SMALL_BATCH_BYTES;
 
         // On a full disk, release the reserve step by step until the batch fits. There is no reserve without fsync, and a retry is useless

@@ -251,7 +251,7 @@ impl SimDisk {
 /// Methods that only the log's tests use.
 #[cfg(test)]
 impl SimDisk {
-    /// Cuts the power; only synced data survives.
+    /// Cuts the power; only synced file content survives. Unsynced creates, renames and removes may still survive.
     pub fn cut_losing_all(&self) {
         let mut inner = self.inner();
         inner.survival = Some(0);

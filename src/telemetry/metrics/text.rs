@@ -73,7 +73,7 @@ pub(super) fn plain(text: &str) -> String {
             help = comment.split_once(' ');
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|comment| comment.split_once(' ')) {
             bare = BARE_COUNTERS.contains(&name).then_some(name);
-            // The suffix that the family's name needs to equal the name of its samples, and its type in the plain format.
+            // `suffix` turns the family's name into the name of its samples. `kind` becomes the family's type in the plain format.
             let (suffix, kind) = match kind {
                 "counter" if bare.is_none() => ("_total", "counter"),
                 "info" => ("_info", "gauge"),
@@ -108,8 +108,8 @@ pub(super) fn plain(text: &str) -> String {
 }
 
 /// Splits a bucket's labels into the other labels and the bound: `le="10.0",x="y"` gives `x="y"` and `10`. `None` unless `le` is the first
-/// or last label. The caller can then write the bound as etcd does: as the last label, and without ".0" for whole numbers. Otherwise
-/// Prometheus would treat the series as distinct from etcd's.
+/// or last label. The caller writes the bound as etcd does, as the last label and without ".0" for whole numbers, so that Prometheus does
+/// not treat the series as distinct from etcd's.
 fn bucket(labels: &str) -> Option<(&str, &str)> {
     let (labels, bound) = match labels.strip_prefix("le=\"") {
         Some(rest) => rest.split_once('"').map(|(bound, labels)| (labels.trim_start_matches(','), bound))?,
