@@ -17,7 +17,7 @@
 //! | `node_dir`, `locked_dir`, `aside` | the node's directory |
 //! | `state_file`, `record_file`, `saver` | the files `kv-state.json` and `cluster-record`, and the thread that writes them |
 //! | `client`, `wire` | requests to other nodes, and their messages |
-//! | `token` | the seal by which nodes with a shared token authenticate each other |
+//! | `token` | the HMAC (*seal*) by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
 //!
 //! # Guarantees
@@ -45,9 +45,10 @@
 //! clusters is then unreachable. A node that has joined keeps its cluster, even when it stops being a server. It starts over as a new node
 //! only if another cluster has replaced its own, or if its directory turns out to be a copy of another node's.
 //!
-//! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
-//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. It thus hears of the cluster before it could
-//! help to bootstrap another. The model in `tests/embed/bootstrap/life.rs` covers growth, replacement, removal and wiped disks.
+//! *After the bootstrap* any number of listed nodes may lose their disks, provided that a node of the cluster still reaches them. The
+//! remaining nodes announce the cluster to every entry of the list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes
+//! or promises. It thus hears of the cluster before it could help to bootstrap another. The model in `tests/embed/bootstrap/life.rs` covers
+//! growth, replacement, removal and wiped disks.
 //!
 //! *A node's role*, server or client, is stored along with its cluster. A client may be [promoted](paxos::PromotionGrant), which makes it a
 //! server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be promoted. A

@@ -32,7 +32,7 @@ use crate::runtime::environment::{self, Fault, scaled};
 /// apply Raft's entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The log that is retained whatever the size of the state: two segments.
+/// The size limit of the retained log for an empty state: two segments.
 const RETAINED_BYTES_MIN: u64 = 128 << 20;
 
 /// The maximum size of the retained log. It grows with the state, because a follower needs the entries that are written while it receives
@@ -56,7 +56,8 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         was_damaged = is_damaged;
 
         let mut index = *durable.borrow_and_update();
-        // `durable` changes only when the state is synced. In two cases no sync may come, so ask the state machine how far to purge:
+        // `durable` changes only when the state is synced. In two cases the next sync might never come, so ask the state machine how far to
+        // purge:
         // - The state is *detached*: it does not apply Raft's entries at present. For example, it was fetched from a peer and is ahead of
         //   Raft, and is not synced again until the log has caught up.
         // - A segment is damaged. It must be purged even if the member has been idle since it started.
@@ -108,8 +109,8 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     }
     let durable = durable.min(registered());
 
-    // `first_within` skips the segments beyond the size limit, and also any damaged segment and those before it. Their entries, up to
-    // `forced`, are purged even if they are needed.
+    // `first_within` returns the first index that may be retained: older segments exceed the size limit, are damaged, or precede a damaged
+    // one. Their entries, up to `forced`, are purged even if they are needed.
     let first_within_limit = if environment::has_planted_bug(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
     // Purge the entries that no member and no backup needs, and at least those up to `forced`.

@@ -3,8 +3,8 @@
 //! An [`Allowance`] meters the work of a step: when it is used up, the read returns an error, and is called again to continue.
 //!
 //! A read's first step starts at once, so a get from the disk or a page of a list does not wait for long lists. Each further step waits in
-//! line for one of a few permits, called *turns*. Work that cannot be resumed keeps its turn until it is done: a sort, a read-only Txn, and
-//! the encoding of previous values for a watch.
+//! line for one of a few permits, called *turns*. Work that cannot be resumed runs as one longer step, in a turn: a sort, a read-only Txn,
+//! and the encoding of previous values for a watch.
 //!
 //! For example, five long lists (a to e) and one page (p) arrive together, and there are three turns:
 //!

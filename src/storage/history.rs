@@ -20,15 +20,16 @@
 //! ## Writing
 //! [`write_out`](History::write_out) runs on the background writer's thread, and takes these steps:
 //! - It packs all committed records into blocks.
-//! - It builds *one atomic batch* of these blocks, the bitmaps, the meta values, the manifest and the argument of the last `commit`. The
-//!   stored state is therefore always the state after a whole number of log entries.
+//! - It builds *one atomic batch* of these blocks, the bitmaps, the meta values, the manifest and the argument of the last `commit`. (A
+//!   long tail is split into several such batches, between log entries.) The stored state is therefore always the state after a whole
+//!   number of log entries.
 //! - It *publishes* the batch: the batch joins the list of unsynced batches, its blocks enter the block map, and its records leave the
 //!   tail.
 //! - Only then does it apply the batch to the backend.
 //!
-//! Memory is therefore always ahead of the backend by the unsynced batches. If the backend fails, or has lost its last batches after a
-//! `reopen`, the unsynced batches are reapplied in order, starting after the sequence number in the backend's manifest. Readers are not
-//! affected.
+//! Memory is therefore always ahead of the backend by the unsynced batches. If the backend fails, or has lost its last batches when it is
+//! reopened after a full disk or a shortage, the unsynced batches are reapplied in order, starting after the sequence number in the
+//! backend's manifest. Readers are not affected.
 //!
 //! ## Dead records
 //! A dead record in the tail is never written; one in a block is marked in the block's bitmap. A block without live records is deleted
@@ -125,8 +126,8 @@ pub const META_BYTES_MAX: usize = super::VALUE_BYTES_MAX / 2;
 /// Maximum size of a name in [`History::put_meta`], in bytes. Passing a longer name is a bug, and panics.
 pub const META_NAME_BYTES_MAX: usize = super::KEY_BYTES_MAX - 1;
 
-/// Size of the tail, excluding dead-record marks, above which [`History::is_behind`] returns true. The history still accepts changes above
-/// this size, but proposers slow down.
+/// The default and largest size of the tail, excluding dead-record marks, above which [`History::is_behind`] returns true. The history
+/// still accepts changes above this size, but proposers slow down.
 pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 
 /// Maximum size of the cache of large records if the backend is in memory, where a cached record is a second copy.
@@ -160,10 +161,10 @@ struct HistoryLimits {
     batch_bytes: usize,
     /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Above this size, the next batch waits for a sync.
     unsynced_bytes: usize,
-    /// See [`TAIL_BYTES_HIGH`].
+    /// See [`HistoryOptions::unwritten_bytes`].
     behind_bytes: usize,
-    /// The initial size limit of the block cache; each cache miss raises the limit. The initial size is enough for all of a typical store,
-    /// or for the recent revisions of a large store.
+    /// The initial size limit of the block cache; each cache miss raises the limit, up to the configured size. The initial size is enough
+    /// for all of a typical store, or for the recent revisions of a large store.
     initial_cache_bytes: usize,
     /// A history with at least this many blocks is read by a second thread at startup.
     read_ahead_blocks: u64,

@@ -314,7 +314,7 @@ pub struct WalMetrics {
     pub disk_bytes: u64,
 }
 
-/// An on-disk Raft log. Methods return quickly and may be called from any thread.
+/// An on-disk Raft log. Methods may be called from any thread. Those that queue a request do not wait for the disk.
 ///
 /// A call that returns an error has changed nothing, and its `done` is never called. A call that returns `Ok` is visible to
 /// readers, and its `done` is called exactly once: with `Ok` when the request is durable, or with the log's first fatal error.
@@ -529,7 +529,8 @@ impl Wal {
     /// Removes all entries after `index`; `None` removes all. Entries may be appended again right after.
     ///
     /// # Errors
-    /// As [`Wal::append`], except for the queue's limit; [`Error::Failed`] if `index` was purged.
+    /// As [`Wal::append`], except for the queue's limit; [`Error::Failed`] if `index` is before the last purged entry, or is `None` after
+    /// any purge.
     pub fn truncate_after(&self, index: Option<u64>, done: WriteCallback) -> Result<()> {
         let mut state = self.shared.lock();
         let log = &state.log;
@@ -696,8 +697,8 @@ impl Wal {
             return Room::Exhausted;
         }
 
-        // First test: do the entries fit behind everything that is queued, with a generous allowance? That is the usual case. The factor 2
-        // covers the overhead of frames.
+        // First test: do the entries fit behind everything that is queued, with a generous margin? That is the usual case. The margin is
+        // the headroom, and the factor 2, which covers the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
         // `state.room` is the space left in the current segment, and `next` is the size of the prepared one. A prepared segment does not
         // count if a waiting request has asked for a larger one: it is about to be replaced, and the replacement may fail.
@@ -730,7 +731,7 @@ impl Wal {
         // caller.
         let is_preparing = is_too_small || (next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
-        // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.
+        // With nothing ahead of them, the entries fit into the reserved space without the margin in `needed`.
         if is_idle && !is_preparing { Room::Available } else { Room::Pending }
     }
 

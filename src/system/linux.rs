@@ -1,4 +1,4 @@
-//! The implementation for Linux.
+//! The calls that depend on the operating system, as implemented for Linux.
 
 use std::fs::{self, File};
 use std::io;

@@ -38,7 +38,7 @@ const FIRST_RENEWAL: Duration = Duration::from_millis(600);
 /// Controls the clock, the injected faults and the state of a test's members.
 ///
 /// Methods that need a leader wait for an election, and fail with `NoLeader` if a majority of the members is stopped. That is also briefly
-/// the case during a reset.
+/// the case during the test cluster's `reset`.
 #[derive(Debug, Default)]
 pub struct Controls {
     state: Mutex<State>,
@@ -261,14 +261,15 @@ impl Controls {
         Ok(())
     }
 
-    /// Injects a fault into the next matching requests. In-process requests are not affected.
+    /// Injects a fault into the next matching requests or, if it ends streams, into the matching open streams at once. In-process requests
+    /// are not affected.
     ///
     /// # Errors
     /// `Config` for a fault that could never apply.
     pub fn inject(&self, fault: Fault) -> Result<()> {
         let mut state = lock(&self.state);
         fault.validate(state.names.len().max(1))?;
-        // A fault that ends streams takes effect now; any other waits for its requests.
+        // Only a fault that ends streams has a `stream_error`. Any other waits for its requests.
         let Some(error) = fault.stream_error() else { return state.faults.push(fault) };
         state.streams.end(error, |member, path| fault.matches(member, path, None));
         Ok(())
@@ -406,7 +407,7 @@ impl Controls {
     }
 
     /// Runs `inspect` in a member's runtime context, so that it sees the members' clock. tokio takes the time from the current runtime, and
-    /// the test may have paused the clock of its own.
+    /// the test may have paused its own runtime's clock.
     pub(super) fn on_members_clock<T>(&self, inspect: impl FnOnce() -> T) -> T {
         let member = self.all_running().pop();
         let _entered = member.as_ref().map(|member| member.runtime().enter());

@@ -12,7 +12,7 @@
 //! # Invariants
 //! - A change is shown only after the store has allowed an anonymous read at that revision or later. Until then callers see an earlier
 //!   revision.
-//! - While the store does not respond, the result of the last check applies, even after a restart.
+//! - While the store does not respond, the result of the last check applies, even after a restart: the mirror's file has it.
 //! - Checks of one copy never overlap, and a call never runs a check itself: a caller that stalls must not block the others.
 
 use std::convert::Infallible;
@@ -32,7 +32,7 @@ use crate::util::sync::{lock, read};
 /// How long the result of a check remains valid for calls, if the mirror does not change.
 const VALIDITY: Duration = Duration::from_secs(1);
 
-/// The minimum delay between background checks.
+/// The minimum delay between checks, unless a call requests one.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
 /// The interval between background checks while the mirror does not change.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);

@@ -21,8 +21,8 @@
 //!
 //! # Invariants
 //! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
-//! - Only the founder may start a chosen cluster, and its id exists only in the staged directory, beside the data. So no node of any
-//!   release can start the cluster empty.
+//! - Only the founder may start a chosen cluster, and the founder's id exists only in the staged directory, beside the data. So no node of
+//!   any release can start the cluster empty.
 //! - A staged cluster that may have been chosen survives a restart: see [`restore::finish_interrupted`].
 //! - The new cluster is the successor of all clusters in its ancestry, so the [rule](crate::recovery::rule) applies when they return.
 //!
@@ -101,7 +101,8 @@ impl<'a> SelfRestore<'a> {
         let mut backoff = RETRY_BACKOFF;
         let began = Instant::now();
         self.staged = restore::candidate(self.dir.path())?;
-        // A staged cluster survives the opening of the directory only if this node may have proposed it.
+        // Opening the directory discards a staged cluster, unless this node may have proposed it. So one that is still there may have been
+        // proposed before this call.
         let was_proposed = self.staged.is_some();
 
         loop {
@@ -130,7 +131,8 @@ impl<'a> SelfRestore<'a> {
                     }
                 }
                 (Finding::Restore(point), Some(staged)) if staged.source == source_of(&point) => self.report(Some(&point), true),
-                // The store no longer matches the staged cluster. A proposed cluster may have been chosen, so it cannot be discarded.
+                // The store no longer matches the staged cluster. A proposed cluster may have been chosen, so it cannot be discarded. For a
+                // cluster that was staged during this call, the next arm returns, and opening the directory again decides that.
                 (_, Some(_)) if was_proposed => self.report_doubt(
                     "it has proposed to restore a state that is no longer the store's latest. If no cluster runs, stop the listed nodes, \
                      move their data directories away, and start them",

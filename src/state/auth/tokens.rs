@@ -51,8 +51,8 @@ pub(crate) struct SimpleTokens {
     tokens: Mutex<KnownTokens>,
     /// The random keys of the two 64-bit hashes that make up a [fingerprint](KnownTokens::fingerprints).
     keys: [RandomState; 2],
-    /// How long a token stays valid after its last use, for the sweep. No tokens are swept until this is set. `user` gets the lifetime as
-    /// an argument instead.
+    /// How long a token stays valid after its last use, for the sweep. No tokens are swept until this is set. A lookup with
+    /// `SimpleTokens::user` gets the lifetime as an argument instead.
     ttl: OnceLock<Duration>,
 }
 

@@ -21,8 +21,8 @@
 //!   written or describes another log. Such summaries are therefore removed before the database is opened. Any other summary must stay.
 //! - **sled's cache has no effective bound.** Each of its 256 shards must collect 64 page accesses before anything is evicted: with pages
 //!   of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny pages, at least
-//!   one per shard, and reads them in proportion to the bytes read and written. This limits sled's memory to the trimmer's window of 16 MiB
-//!   plus about 30 MB.
+//!   one per shard, and reads them in proportion to the bytes read and written. Every shard is thus trimmed once per 16 MiB of such bytes,
+//!   which limits sled's memory to that much plus about 30 MB.
 //! - **sled panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
 //!   line still appears on stderr: silencing it would need a process-wide panic hook, which only the host program may set.
 //!   Catching the panic needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If one of sled's I/O threads
@@ -113,7 +113,7 @@ pub(super) struct Generation {
     /// A separate descriptor of `db`, used to fsync the file, reserve space and read the size. The kernel reports a failed write once to
     /// each descriptor that was open at the time, so this descriptor is opened before sled's and kept open.
     file: File,
-    /// The error after which nothing may be read or changed through this handle. Set once.
+    /// The error after which nothing may be read or changed. Set once. Writes check it themselves; a reader must call `check` first.
     failed: OnceLock<Error>,
     /// `applied` counts the occasions on which sled may have written: the opening, each batch, and each [barrier](Self::recycling_barrier).
     /// `synced` is that count as of the last sync. [`sync`](Self::sync) does nothing while the two are equal.
@@ -164,7 +164,7 @@ impl Generation {
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync, thread)?;
             // The calls below wait for sled's I/O threads, and would hang if sled had failed to start any. Flush first: a flush runs on the
-            // watched thread, and while waiting for it, we notice that sled has no thread and make it start one.
+            // watched thread, whose caller notices if sled has no thread, and makes sled start one.
             generation.flush()?;
             let handle = generation.handle()?;
             guarded(&path, "create", || handle.trimmer.fill())?;
@@ -321,7 +321,7 @@ impl Generation {
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Records the first failed write. From then on, nothing is read or changed through this handle.
+    /// Records the first failed write. From then on, `check` returns that error.
     pub(super) fn fail(&self, error: Error) -> Error {
         tracing::warn!(path = %self.path.display(), %error, "failed to write the state; refusing writes until it is reopened");
         self.failed.get_or_init(|| error).clone()
