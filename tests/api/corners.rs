@@ -579,7 +579,7 @@ async fn snapshot_reports_its_storage_version() {
         }
     };
     // etcd changes its storage version only some time after the request, so it does not run this script.
-    for kind in quorate() {
+    if let Some(kind) = quorate() {
         assert_outputs("\n3.7.0\n3.6.0\n", &outputs(kind, &[Door::Port], &script).await);
     }
 }
