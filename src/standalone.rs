@@ -100,8 +100,8 @@ impl Standalone {
         // the member's own subdirectories. `fixtures` holds the generated certificates.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
-        // `add(marker, dir)` skips `dir` if root owns either path. `marker` is a path that the member creates, so if root owns it, root is
-        // the member's usual user.
+        // In `add(marker, dir)`, `marker` is a path that an earlier run of the member has left. If root owns `marker` or `dir`, root is the
+        // member's usual user, and `dir` is skipped.
         keeper.add(&member, &member);
         keeper.add(&member, &certificates);
         if let Some(log) = &config.wal_dir {

@@ -9,14 +9,14 @@
 //!   [refused](ClientMemory::try_charge). All standing parts count in one sum, but each part has its own threshold for that sum, beyond
 //!   which it is refused. Watches are refused first and short calls last, so short calls still work when watches have taken all that they
 //!   may.
-//! - *Buffers* are freed as work completes, so large work [waits](Ticket) for them in a [fair queue](queue) before it begins. Standing
-//!   memory and an allowance for busy connections are subtracted first, and the buffers get half of the remainder. They get only half
-//!   because their data is copied on its way, and because the allocator keeps each thread's peak.
+//! - *Buffers* are the parts for uploads, reads, responses and the like. They are freed as work completes, so large work [waits](Ticket)
+//!   for them in a [fair queue](queue) before it begins. Standing memory and an allowance for busy connections are subtracted first, and
+//!   the buffers get half of the remainder. They get only half because their data is copied on its way, and because the allocator keeps
+//!   each thread's peak.
 //!
-//! A *buffer* here is not one allocation, but a part of the pool, such as all uploads or all reads. Data may move from one buffer to
-//! another: a read turns into a response, for example. So a limit applies not to one buffer, but to its [*kind*](Buffer::kind): the buffer
-//! together with those that its data moves on to. Kinds overlap: the results of writes also turn into responses, so unread responses count
-//! towards both reads and results.
+//! Data may move from one buffer to another: a read turns into a response, for example. So a limit applies not to one buffer, but to its
+//! [*kind*](Buffer::kind): the buffer together with those that its data moves on to. Kinds overlap: the results of writes also turn into
+//! responses, so unread responses count towards both reads and results.
 //!
 //! Work waits only for the [`Queued`] buffers; the others hold the output of admitted work, such as responses. A [`Charge`] counts memory
 //! in a part until it is dropped, and an [`Account`] sums the charges of one connection.
@@ -31,7 +31,7 @@
 //!
 //! # Invariants
 //! - Each kind of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
-//!   writes that wait for a quorum cannot starve reads, and the slow reader of a huge result cannot starve gets.
+//!   writes that wait for a quorum cannot starve reads, and large reads cannot starve writes. Small work, such as a get, never waits.
 //! - Work of any size is admitted while its kind uses less than this share, which is the kind's *limit*. So a kind exceeds its limit by at
 //!   most one piece of work, plus a [reserve](MODEST_BYTES) for work of modest size. Even work that is larger than the pool runs, unless it
 //!   would exceed the [`ceiling`], at which the process would be killed.

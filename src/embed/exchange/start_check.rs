@@ -91,7 +91,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         // The answers may have sent a newer view of the servers to the driver, the task that owns the node's bootstrap state. The driver
         // handles its inputs in order, so that view is in effect once it has responded to this request.
         let _ = node.driver.request(NodeRequest::Hello).await;
-        // Any departure counts as a removal, except one for a successor, which still has to be checked against the server's log.
+        // Any departure counts as a removal, after which the arbiter skips its further checks. The exception is a departure for a successor
+        // (`is_superseded`), which still has to be checked against the server's log.
         Peers { is_removed: node.departure.borrow().is_some() && !node.is_superseded(), ..Peers::default() }
     };
 
@@ -103,8 +104,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         None => drop(peers.await),
     }
 
-    // `set_checked` clears `is_checking`. A node on a copied directory has a departure by now, and keeps the flag. Of two twins, the one
-    // that is still checking yields the id. Without the flag, the original might therefore yield it to this copy.
+    // Of two twins, the one whose report has `is_checking` yields the id. A node on a copied directory has a departure by now, and keeps
+    // that flag, so that it cannot win the id from the original before it has left.
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }

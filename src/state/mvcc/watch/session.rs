@@ -329,8 +329,8 @@ impl Session {
         match self.add(request, charge) {
             Ok((watch_id, revision)) => {
                 // A pending progress response is sent after this confirmation, and then also applies to the new watch. A client resumes a
-                // watch right after the progress revision, which must not take it back before the watch's start. So raise a pending
-                // response to the current revision, or drop it if the watch starts later than the next revision.
+                // watch after the progress revision, so that revision must not be before the watch's start. Raise a pending response to the
+                // current revision, or drop it if the watch starts later than the next revision.
                 self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
                 self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
                 self.queue.waker.wake();
@@ -740,11 +740,11 @@ impl Session {
 
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // A step may have to wait for a thread. Once the store reaches `due_revision`, the step is *due*, and is preferred to steps that
-        // are not. A full step is expected to read `revisions` revisions, and becomes due after half as many new commits, so that the
-        // watches catch up faster than they fall behind. A step with less than a quarter of `revisions` to read is due at once, because its
-        // watches are nearly synced. That is the case, for example, for a watch that starts right after its client has listed the keys.
+        // The number of revisions that one step can read, judged by the previous step. Without one, assume one record for each revision.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
+        // A step may have to wait for a thread. Once the store reaches `due_revision`, the step is preferred to others. That happens after
+        // half as many commits as the step reads, so the watches catch up faster than they fall behind. A short step is due at once,
+        // because its watches are nearly synced, as when a client has just listed the keys.
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);
         executor(PendingStep { step: Some(step), ticket, result, queue: self.queue.clone(), due_revision, delivered_events });
