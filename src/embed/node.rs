@@ -354,7 +354,8 @@ impl Node {
                 // Return the node's error. If the node was shut down instead, the outcome of the drain is unknown (`in_flight`).
                 stopped => stopped.and(Err(Error::Stopped.in_flight())),
             },
-            // The sleep fails just before the node stops. The branch above then tells whether its server was removed.
+            // The timeout. When the node begins to stop, the sleep fails, which disables this branch. The branch above then reports why
+            // the node has stopped.
             Ok(()) = self.client().sleep(self.drain_timeout) => {
                 Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout)))
             }

@@ -22,7 +22,8 @@
 //!   first. It still stands eventually, because it may be the only member that can win. A member does not wait longer merely because it
 //!   lags or its requests fail (the problems `behind`, `requests_failing` and `not_replicating`), because the leader may be at fault.
 //! - A member that is the only voter in its own log refuses all candidates, as long as it is able to lead. Its data may be an
-//!   [outdated](super::membership::outdated) copy from before the cluster grew, and it must then not follow the real cluster's leader.
+//!   [outdated](super::membership::outdated) copy from before the cluster grew. By electing itself it may have reused the real cluster's
+//!   terms, so if it followed the real leader, Raft would take different entries for equal.
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, in case only that candidate can win.
 //!
 //! # Invariants

@@ -4,9 +4,10 @@
 //! earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
 //! timeline, whose `parent` is a point on the current one.
 //!
-//! A timeline also describes all its earlier timelines, in two lists:
-//! - `predecessors` has, for each earlier timeline, the last point that the present timeline either contains or was chosen to replace.
-//! - `forks` has one [`Fork`] for each: where the present timeline has left the earlier one, and whether it takes that one's place.
+//! A timeline also records its ancestry, in two lists with one item for each earlier timeline:
+//! - `predecessors` has the point up to which the earlier timeline is superseded: the present one contains that data, or a restore has
+//!   replaced it.
+//! - `forks` has a [`Fork`]: where the present timeline has left the earlier one, and whether it takes that one's place.
 //!
 //! To name the timeline, a member catches up with the log, asks its peers for their timelines, merges their lists into its own, and
 //! proposes the result with an id. The proposal is postponed if a peer runs a release without timelines.

@@ -28,7 +28,7 @@
 //! | `end` is `None` | the log has no entry, because the server has only just joined |
 //! | `has_served()` | the cluster has had a leader since its bootstrap or restore. It need not have taken a write |
 //! | [`is_empty`] | the cluster was bootstrapped, not restored, and this log has no write |
-//! | `has_majority` | the cluster has a quorum. Stays false if the cluster stopped for its successor while it had no quorum |
+//! | `has_majority` | the cluster has a quorum. A quorum that returns after the cluster has stopped for its successor does not count |
 //! | `has_recent_write` | the server has received a write since its process started, so its cluster has kept serving |
 //!
 //! In the functions below, the *keeper* is the side whose data would take the place of the other's. A *rollback* is an operator's restore
@@ -312,9 +312,10 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     }
 
     let at_fork = |fork: &Fork| {
-        // `Consent::LostSuffix` is for the last writes before a disaster. A write lies beyond those if its server has kept serving. A write
-        // of a later term than the fork's also lies beyond them in two cases: the old cluster has a quorum, or the successor was built from
-        // a server's log. Only a backup may predate any number of elections (`covers_later_terms`).
+        // `Consent::LostSuffix` covers only the last writes before a disaster, not those of a cluster that went on running. A recent write
+        // shows that it went on. So does a write of a later term than the fork's, unless the successor was made from a backup
+        // (`covers_later_terms`) and the old cluster has no quorum: the election may then have happened between the backup and the
+        // disaster.
         let is_of_later_term = fork.term != 0 && write.term > fork.term;
         let is_beyond_suffix = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {

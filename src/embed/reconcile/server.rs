@@ -57,8 +57,8 @@ fn describe(err: Error) -> String {
 }
 
 impl ServerCluster<'_> {
-    /// Observes the cluster. On the leader, this also stores a new target (the number of servers to keep) if the number of voters has
-    /// changed.
+    /// Returns the desired and the observed state of the cluster. On the leader, this also keeps the stored *target*, the number of servers
+    /// to keep, up to date.
     pub(super) async fn observe(&self) -> (Desired, Observed) {
         let member = self.server.member();
         // `as_of` is the log index of this membership.
