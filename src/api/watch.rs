@@ -137,9 +137,9 @@ async fn until_leaderless(election_timeout: Duration, has_leader: impl Fn() -> b
     }
 }
 
-/// A test server's `compact` *rewinds* every watch to before the compaction, so that the watch is canceled even if it has missed no event.
-/// This crate's clients would silently resume such a watch. They therefore send this header, which makes the server add a `cancel_reason`
-/// to the cancellation. A client that sees the reason ends the watch.
+/// The header with which a client asks to be told of *rewinds*. A test server's `compact` must cancel every watch, so it rewinds them all
+/// to before the compaction. But this crate's clients silently resume a compacted watch that has missed no event. So they send this header,
+/// the server adds a `cancel_reason` when it cancels a rewound watch, and the client then ends the watch instead of resuming it.
 pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 
 /// A response that is ready to be written.

@@ -177,9 +177,11 @@ pub struct EmbedConfig {
     #[doc(hidden)]
     pub enlist_timeout: Duration,
     /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). If `None`, servers
-    /// are replaced only by operators. The leader's value applies. Set it on all nodes, because a client without a value is considered only
-    /// if it is listed in `JOIN`. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is only for tests, because a server that
-    /// restarts would be replaced.
+    /// are replaced only by operators. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is only for tests, because a server
+    /// that restarts would be replaced.
+    ///
+    /// Set it on all nodes. On a server it sets the delay while that server leads. On a client it gives consent to an automatic promotion:
+    /// without it, the client is promoted only if it is supervised or listed in `JOIN`.
     pub replace_after: Option<Duration>,
     /// The certificates of the nodes and their clients. If no files are set, `tls_mode` applies.
     pub tls: TlsFiles,

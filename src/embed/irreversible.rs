@@ -10,6 +10,8 @@
 //! - *The list*: `JOIN`, or a standalone cluster's initial members.
 //! - *Records of a name*: the DNS records of a listed name.
 //! - *The store*: the backup store, where a running cluster renews a heartbeat.
+//! - *Restorable* backups: they have not diverged, and their cluster was never seen writing to the store while the node waited without
+//!   data.
 //! - *Predecessor*: the cluster that a successor replaces.
 //! - *Side*: one of several diverged histories.
 //! - *The decision*: the cluster's id and first servers, as agreed in the nodes' bootstrap.
@@ -29,7 +31,7 @@
 //! | write a member's identity, or mark it as removed | the path still leads to its lock | `storage::dir` |
 //! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none knows of or has left a cluster | `bootstrap` |
 //! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
-//! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and its cluster was never seen running | `recovery::self_restore` |
+//! | restore a cluster without an operator | as for a bootstrap; the backups in the stores are restorable | `recovery::self_restore` |
 //! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
 //! | start a node's server empty | the decision or a promotion names it; its node and peers know of no earlier start | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows of an earlier start | `server::bootstrap` |
@@ -49,11 +51,11 @@
 //! | step | evidence | module |
 //! |---|---|---|
 //! | bootstrap a cluster | all listed members were empty at one moment, as their reserved ids prove | `lifecycle` |
-//! | bootstrap or restore with `restore=auto` | also, the store is empty; or it has one history, whose cluster was never seen running | `lifecycle` |
+//! | bootstrap or restore with `restore=auto` | also, the store is empty (bootstrap), or its backups are restorable | `lifecycle` |
 //! | remove a former member for one that has no data | a quorum commits it; the member is silent, and the new process answers at its URL | `port` |
 //! | remove an unlisted member | an operator; a majority of the listed members is up, and the cluster has not diverged | `port`, `admin` |
 //! | set data aside as removed | a peer with a leader has applied the removal; the data moves once a cluster has accepted the member | `lifecycle` |
-//! | delete a member | it has no entry that could hold a write, which is checked again after its server has stopped | `directory` |
+//! | delete a member's files | its log has no entry that could hold a write, checked again after its server has stopped | `directory` |
 //! | dial the peers in a directory | its cluster has an address in common with the settings | `meeting` |
 //!
 //! In both modes, in [`recovery`](crate::recovery):

@@ -32,9 +32,9 @@
 //! silent or missing for that long. Even without that setting, the leader promotes a node that appears on the machine of a silent server.
 //! It also swaps supervised servers for clients, to spread the servers over zones. `reconcile/reconciler.rs` has the rules.
 //!
-//! The cluster keeps a target number of servers. Growing raises the target. Removing a live server lowers the target only if one or three
-//! servers remain, and never below an explicit `KV_SERVERS`. While there are more servers than the target, a server is removed without a
-//! replacement when it is [drained](super::Node::drain), or has been silent for `replace_after`.
+//! The cluster aims for a target number of servers, at first `KV_SERVERS`. Growing raises the target. Removing a live server lowers it if
+//! an odd number of servers remains, but never below an explicit `KV_SERVERS`. Servers beyond the target are not replaced: one that is
+//! [drained](super::Node::drain), or has been silent for `replace_after`, is only removed.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:

@@ -274,8 +274,9 @@ fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant])
     named.sort_unstable();
     named.dedup();
 
-    // The named clusters and the rivals, which have no holder, may claim further clusters. A candidate is related if its family (its
-    // cluster, and those that it claims) includes a named cluster, a rival, or one of those further clusters.
+    // The *family* of a candidate is its cluster and the clusters that it claims. `claimed` has the families of the named clusters and of
+    // the rivals (the candidates without a holder). A candidate stays if its own family overlaps `named` or `claimed`. That keeps both the
+    // predecessors and the successors of the participants' clusters.
     let is_named = |copy: &&Candidate| copy.holder.is_none() || named.contains(&copy.log_summary.cluster_id);
     let claimed: Vec<u64> = candidates.iter().filter(is_named).flat_map(|copy| copy.log_summary.family()).collect();
     candidates.retain(|copy| copy.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));

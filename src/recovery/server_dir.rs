@@ -76,9 +76,10 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        // `has_recent_write` matters here only if this server has left for a successor that lacks its last writes (`lost_writes`). The
-        // health report warns of that loss until an operator consents to it. A restore over the old cluster's directories normally counts
-        // as consent. The flag prevents that: the server was still taking writes, so the operator cannot have known of them all.
+        // If this server has left for a successor that lacks its last writes, `lost_writes` describes them, and the health report warns
+        // until an operator accepts the loss. Restoring a backup over the old cluster's directories counts as acceptance, unless that
+        // cluster was still taking writes, which the operator cannot have known of. `has_recent_write` tells the two cases apart (see
+        // `rule::is_suffix_unacknowledged`), so pass it on only if there is such a loss.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }

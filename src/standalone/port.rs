@@ -235,16 +235,15 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
-            // The arbiter compares the two clusters (`meet`) only if they belong to one deployment. The caller lists this member, or it
-            // would not have called. Two more conditions must both hold:
+            // Let the arbiter compare the two clusters (`meet`) only if they belong to one deployment. A *stranger*, a member of another
+            // cluster with another token, does not. But equal tokens are not enough, because a clone of the deployment has the same token,
+            // and may list this member by mistake. So this member's side must know the caller too, in one of two ways:
             //
-            // 1. The caller is not a *stranger*: a member of another cluster with another token.
-            // 2. The caller is in this member's `initial-cluster` or membership (`is_listed`), or this member's cluster *claims* the
-            //    caller's, that is, declares that it replaces that cluster (`is_claimed`). A claim is ignored if it stems only from an
-            //    automatic restore that the caller does not recognize (`is_foreign_self_restore`).
+            // - `is_listed`: the caller is in this member's `initial-cluster` or membership.
+            // - `is_claimed`: this member's cluster *claims* the caller's, that is, declares that it replaces that cluster.
             //
-            // `family` yields cluster ids: that of this member's cluster, and those of the clusters that it claims. The caller's claims do
-            // not count, because the caller may be a clone in another deployment, with a wrong entry in its list.
+            // A staging cluster that has restored itself from a copy of the caller's backups makes such a claim too.
+            // `is_foreign_self_restore` detects that case.
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));

@@ -77,8 +77,8 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
     let address = address(name, port).unwrap_or_default();
     let nodes = node.member_nodes();
     let is_meant = |member: &&Member| {
-        // `is_node` accepts the whole node id, or the node's host name if the member's name is that host name plus a dash and the first 8
-        // characters of the node id. A cluster's first servers get this suffix if their host names are not unique.
+        // `is_node` matches a node id, or a host name. If a cluster's first servers share a host name, each member is named `<host
+        // name>-<first 8 characters of its node id>`, so add that suffix to `name` before comparing.
         let is_node = |node: &NodeId| node.to_string() == name || member.name == format!("{name}-{:.8}", node.to_string());
         let is_at_address = member.peer_urls.iter().any(|url| host_port(url) == address);
         member.name == name || format!("{:x}", member.id) == name || is_at_address || nodes.get(&member.id).is_some_and(is_node)
@@ -282,8 +282,8 @@ pub(in crate::embed) async fn find_client(node: &NodeContext, port: u16, text: &
     eligible(node, &address, reply.map(|reply| reply.response).map_err(|status| status.message().to_owned()))
 }
 
-/// Returns the node that sent `answer`, if the node can be promoted. `answer` is its response to `NodeRequest::Present`, which asks for a
-/// node's identity and cluster. A node in a cluster answers with the response of the same name.
+/// Returns the node that sent `answer`, if the node can be promoted. `answer` is the node's response when it was asked for its identity and
+/// cluster. Only a node that belongs to a cluster responds with `Present`.
 pub(in crate::embed) fn eligible(node: &NodeContext, address: &str, answer: PeerAnswer) -> Result<NodeInfo> {
     let ours = node.known().ok_or(Error::Stopped)?.decision.cluster;
     let refuse = |reason, what: std::fmt::Arguments<'_>| Err(ineligible(reason, format!("the node at {address} {what}")));
