@@ -162,9 +162,9 @@ pub(crate) type Outcome = Result<Reply, ApplyError>;
 /// A metadata change: the key and its new value, or `None` to delete it.
 type StoredChange = (Vec<u8>, Option<Bytes>);
 
-/// The response to a command, in the form in which a leader returns it to another member. Its header contains only the revision. The
-/// variants `Refused`, `NotLeader` and `Unknown` occur only in messages between members. The applier reports an error as the `Err` of this
-/// module's [`Outcome`], which is not the protobuf enum of the same name.
+/// The response to a command, with only the revision in its header. This is the protobuf enum in which a leader answers a forwarded
+/// command, so it also has variants for failures: `Refused`, `NotLeader` and `Unknown`. The applier never returns those. It reports a
+/// failure as an [`ApplyError`].
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
 /// The reply to a command that has nothing to return, such as a change to the users or to the timeline. It reuses an empty variant of

@@ -265,9 +265,10 @@ impl LeaderTracker {
     ///
     /// - The link's control stream has closed, the next dial has failed, and no message from the leader has arrived since. A leader whose
     ///   removal this member has applied also counts as lost, because this member then closes its streams to that leader.
-    /// - The link works in one direction only: the last dial to the leader has failed, and yet the leader has been heard since. This can
-    ///   happen if the link uses unary gRPC calls instead of peer streams. The result is the time of that dial. Dials within an election
-    ///   timeout after the leader became known are ignored.
+    /// - The leader reaches this member, but this member cannot reach the leader: the last dial has failed, and yet the leader has been
+    ///   heard since. The result is the time of that dial. Such a one-way link is possible only with unary gRPC calls, because a peer
+    ///   stream carries calls in both directions. A new leader has a grace period of one election timeout, in which failed dials do not
+    ///   count.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
         let link = self.network.transport.get(self.leader())?;
         let heard = *lock(&self.heard);

@@ -590,8 +590,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         if self.machine.applied_log_id().is_none() {
             return Ok(None);
         }
-        // This may wait for a repair that is applying entries from the log. Those entries can advance the state, or *halt* it: make it
-        // unusable until it is replaced.
+        // A *halted* state is unusable until a repair replaces it, and has no snapshot. Check for that only after the call: the call may
+        // wait for a running repair, which can halt the state in the meantime.
         let (position, snapshot) = match self.machine.begin_live_snapshot().await {
             Ok(start) => (start.position.clone(), SnapshotHandle::Outgoing(Box::new(start))),
             // An error would stop Raft. A snapshot without content only fails the transfer.

@@ -78,8 +78,8 @@ pub(crate) fn replace_member<T>(
     }
 
     let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        // After a failure, only a new log in a separate `wal_dir` needs its own removal. Otherwise the new member's `wal` entry goes with
-        // the working directory. If that entry is a link, its target must stay, because it may hold the previous member's log.
+        // After a failure, the new log must be removed. A log at the default location goes away with `working`, so only a separate
+        // `wal_dir` needs this call. Do not use `dir.wal()` here: an export may make it a link to the previous member's log.
         let remove_log = || drop(wal_dir.map(log_dir::remove_log));
         let written = write(&mut dir).inspect_err(|_| remove_log())?;
         let aside = swap_in(data_dir, &working).inspect_err(|err| {

@@ -143,8 +143,8 @@ impl SeenHistory {
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.
     pub fn record_start(&mut self, start: i64, revision: i64) {
-        // Only the first creation counts. The watch has seen nothing from `start` on, and a `start` in the future is beyond the store's
-        // revision. So take the lower of `start - 1` and the store's revision.
+        // Only the first creation counts. The watch knows nothing yet about the revisions from `start` on, so its history ends just before
+        // `start`. If the store has not got that far, the history ends at the store's revision.
         if self.revision == 0 {
             self.revision = revision.min(start - 1);
             self.quiet_after = self.quiet_after.max(start - 1);

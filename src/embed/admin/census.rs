@@ -90,10 +90,9 @@ impl Census {
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
 
-        // In a self-restore, servers restore a backup without an operator. A staging cluster that has restored itself from a copy of this
-        // deployment's backups also claims to have replaced a familiar cluster. So a cluster that is related only through a self-restore is
-        // a stranger too, unless the listed nodes have data of that cluster. `stored` has the ids of the clusters in the listed nodes'
-        // sources.
+        // A related family is not enough if the relation comes from a *self-restore*, in which servers restore a backup without an
+        // operator. A staging cluster that restores itself from a copy of this deployment's backups gets such a relation too. So accept a
+        // self-restored cluster only if it is in `stored`, the clusters of which the listed nodes have data.
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {

@@ -115,8 +115,8 @@ pub(in crate::embed) fn server_config(
     // cluster.
     let stored = identity_in(&dir.server().join("member"));
     let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
-    // Refuse data of another cluster. Refuse missing data if the server has run here, or `needs_data`; the two arms for that differ only in
-    // their remedy.
+    // Refuse to start with the data of another cluster, or without data that the server must have. For missing data, the remedy depends on
+    // whether there are other servers.
     match (stored, raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
             return wrong(format!(

@@ -91,9 +91,9 @@ impl ClusterMembership {
 
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
-            // A process without data refuses to join as a member that is listed as voting, because that member may have lost its data. But
-            // a member that was added as a voter (`voter_to_be`) can be a Raft voter before its first start, if it does not raise the
-            // quorum. To let it join, list it as voting only once it has published itself.
+            // A joining process takes `votes` as proof that the member has run before, and then refuses to start without data. But a member
+            // that was added as a voter (`voter_to_be`) may vote in Raft before its first start. So list it as voting only once it has
+            // published itself.
             let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
