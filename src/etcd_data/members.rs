@@ -80,14 +80,12 @@ impl EtcdMembers {
         }
     }
 
-    /// The ids about which this list and Raft's configuration disagree; etcd stores the two separately. `base` is Raft's configuration at a
-    /// snapshot, and `changes` were proposed since then. `configured` has the ids in the copy of Raft's configuration that the database
-    /// holds.
+    /// Returns the ids on which this list and Raft's configuration certainly disagree. etcd stores the two separately, so they can differ.
     ///
-    /// It is unknown which of the changes etcd accepted, so only two certain cases count:
-    /// - A member of this list is *surplus* if Raft cannot have it: it is not in `base`, and no change adds it.
-    /// - An id outside this list is *missing* if Raft must still have it: Raft had it, and no change removes it. Raft is known to have had
-    ///   an id if the id is in `base`, or if a change adds the id and `configured` confirms the addition.
+    /// Raft's configuration is known only approximately: it was `base` at a snapshot, and etcd may have accepted or rejected each of the
+    /// later `changes`. An addition counts as accepted if its id is in `configured`, the database's copy of that configuration. So:
+    /// - A listed member is *surplus* if it is not in `base`, and no change adds it.
+    /// - An unlisted id is *missing* if it is in `base` or its addition was accepted, and no change removes it.
     pub(super) fn disputed(&self, base: &Configuration, changes: &[ConfChange], configured: &[u64]) -> BTreeSet<u64> {
         let was_proposed = |id: u64, kinds: &[i32]| changes.iter().any(|change| change.member_id == id && kinds.contains(&change.kind));
         let base: BTreeSet<u64> = base.voters.iter().chain(&base.learners).copied().collect();

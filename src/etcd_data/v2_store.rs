@@ -11,9 +11,9 @@
 //! Up to 3.5, etcd takes its member list from this store. etcd's database has a second member list, which may still have the members from
 //! before a restore (etcd#20967), and may lack updates and promotions.
 //!
-//! quorate has no v2 API, so a directory with v2 keys is refused. This module therefore needs to know only which keys exist: it tracks
-//! their paths and expiry times, but not their values, and cannot evaluate the conditions of compare-and-swap and compare-and-delete
-//! requests. To err on the side of refusing, a conditional write counts as done, and a conditional deletion as failed.
+//! quorate has no v2 API, so it refuses to convert a data directory that has v2 keys. That check needs only the paths and expiry times of
+//! the keys, so this module does not keep their values. It therefore cannot tell whether a compare-and-swap or compare-and-delete
+//! succeeded, and assumes that the key exists afterwards: a needless refusal is better than a lost key.
 
 use std::collections::BTreeMap;
 use std::fs::File;

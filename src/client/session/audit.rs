@@ -1,11 +1,12 @@
-//! Compares a session's keys in [queues](crate::client::queue) with the store, after each renewal of its lease. Each lock or election is a
-//! queue, in which the session has at most one key. That key is *held* from entering the queue until leaving it, even while it waits, and
-//! *released* once its deletion is confirmed.
+//! Checks that the store agrees with a session about its locks. Renewing the session's lease shows only that the lease exists, so an
+//! *audit* of the keys follows each renewal.
 //!
-//! An *epoch* is the time between two replacements of the store; sessions are lost when it ends. A restore with a *bump* raises the store's
-//! revision, and compacts all history.
+//! Each lock or election is a [queue](crate::client::queue), in which the session has at most one key. That key is *held* from entering the
+//! queue until leaving it, even while it waits, and *released* once its deletion is confirmed.
 //!
-//! A renewal shows only that the lease exists. Its keys can still differ from the session's locks:
+//! Most disagreements mean that the store was restored from a backup. The audit then ends the client's *epoch*, the time between two
+//! replacements of the store, and all sessions of that epoch are lost. A restore with a *bump* is harder to recognize, because it raises
+//! the store's revision and compacts all history.
 //!
 //! | the store has | cause | action |
 //! |---|---|---|

@@ -170,7 +170,8 @@ impl Reconciler {
                 }
             }
             (_, Outcome::ClientGone(node, reason)) => {
-                // The failure counts against the client, but with no backoff.
+                // Count a failure, so that other clients are preferred. No backoff is needed: `gone` excludes the client until it is heard
+                // from again.
                 self.failures.record_failure(now, Duration::ZERO, node);
                 self.gone.insert(node, (now, reason));
             }
@@ -309,7 +310,8 @@ impl<'a> Planner<'a> {
         }
 
         let replacements = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
-        // A clone of the server's machine also advertises the server's address. The clone does not answer there, so it ends up in `gone`.
+        // Skip a client that did not answer at its address when it was about to be promoted. It may run on a clone of the server's machine,
+        // and only claim the server's address.
         let replacements = replacements.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
         // A client that was last heard before the silence began does not count: it may be the server's own node, as it reported itself
         // before its promotion.
@@ -372,8 +374,8 @@ impl<'a> Planner<'a> {
         let replacement = self.replacement_on_machine(silent);
         let cause = if replacement.is_some() { "has lost its data" } else { "does not answer" };
 
-        // Prefer the node on the server's machine. Pass it over only if it has an obstacle, or if all of these hold: its promotion has
-        // failed before, the server is overdue for replacement, and the best client has had no failure.
+        // The node on the server's machine is the first choice, unless it has an obstacle. If its promotion has failed before, it is still
+        // retried, until the server is overdue for replacement and a client without failures is available.
         let has_failed = |client: &ObservedClient| self.reconciler.failures.get(self.now, client.who.node).times > 0;
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         let has_untried = is_overdue && self.best_clients(1).iter().any(|client| !has_failed(client));
