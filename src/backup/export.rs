@@ -27,8 +27,8 @@
 //! # Invariants
 //! - Two logs match at an etcd index if, and only if, they matched at the quorate entry that maps to this index. So etcd elects a member
 //!   that quorate could have elected, and that member has every acknowledged write.
-//! - The export is refused unless a majority of the voters has run quorate. A member that was never converted from etcd still has its old,
-//!   smaller indexes. Its log is behind the logs of that majority, so it is never elected.
+//! - A member that was never converted from etcd lacks the writes made under quorate, and is never elected. The export is refused unless a
+//!   majority of the voters has run quorate, and their exported logs are ahead of that member's, which keeps its old, smaller indexes.
 //! - An uncommitted request is written only if it succeeds when applied here. If etcd might still reject it, because of an alarm, the
 //!   export is refused.
 

@@ -431,8 +431,8 @@ impl Supervisor<'_> {
     async fn join(&mut self, parts: &mut NodeParts, config: &EmbedConfig) -> Result<Option<RoleEnd>> {
         let node = parts.node.clone();
         let mut self_restore = SelfRestore::new(&node, config, parts.dir.clone());
-        // With `KV_RESTORE=auto`, `self_restore` restores a cluster from the backup store when the bootstrap asks for that. An `Ok` from
-        // its `run` does not report that restore: it means that the backup store has changed since.
+        // With `KV_RESTORE=auto`, `self_restore` stages a cluster from the backup store when the bootstrap asks for that, and keeps
+        // running. It returns `Ok` only if the store changes afterwards, which makes the staged cluster outdated.
         let mut has_store_changed = false;
         let mut moved = None;
         tokio::select! {

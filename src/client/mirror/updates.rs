@@ -101,8 +101,8 @@ impl Updates {
                 update => update?,
             };
 
-            // As a side effect, `Mirror::revision` records how far a member has been read. The mirror then cannot switch to a source that
-            // is behind this update.
+            // Later reads must not go back behind this update. If the source is the member, `Mirror::revision` ensures that: it records
+            // the member's revision, and the mirror switches to no source that is behind the recorded revision.
             let is_readable = self.mirror.revision().is_ok();
             // Stop following the source if the mirror cannot be read, or now reads another source.
             self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));

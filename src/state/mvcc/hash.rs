@@ -6,9 +6,9 @@
 //! tombstone), followed by its bytes.
 //!
 //! A record at or below the last compaction's revision is called *compacted* here, whether the compaction keeps it or removes it. Removal
-//! takes time, and the hash must not depend on its progress. So a compacted record is included only if a compaction at the hashed revision
-//! would also keep it. There is one exception, as in etcd: if no key is live at the hashed revision, the hash includes all records that the
-//! last compaction keeps.
+//! takes time, and the hash must not depend on its progress, so the hash may include only compacted records that are kept. Of those, it
+//! includes the ones that a compaction at the hashed revision would keep too. If no key is live at the hashed revision, it includes all of
+//! them instead, as etcd does.
 //!
 //! In this example, `2 {a}` is a put of `a` at revision 2, and `+` marks a deletion:
 //!
