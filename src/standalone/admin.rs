@@ -192,7 +192,8 @@ impl ClusterAdmin {
                         Some(format!("only {up} of the {} listed members are up and vote, which is no majority", self.listed.len()))
                     }
                     Some(leader) => {
-                        // Before the first bar, note every process that was asked, and every member in the `initial-cluster` of those.
+                        // The bar keeps out everyone who is not on its list, so lifting it takes a list of all who may want to join.
+                        // Collect them once: the processes that were asked, and the members in their `initial-cluster`.
                         if barred.is_empty() {
                             barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.peer])).cloned());
                         }

@@ -577,7 +577,7 @@ impl Status {
         let at = self.endpoints();
         let is_quota_near =
             self.space().is_some_and(|(used, quota)| quota.is_some_and(|quota| percent(used, quota) >= SPACE_WARNING_PERCENT));
-        // `ceiling` holds the memory ceiling, and the percentage that is used of the bound at which writes stop.
+        // With a memory ceiling, writes stop when the state reaches a bound derived from it. `used_percent` is relative to that bound.
         let is_memory_near =
             self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, used_percent)| used_percent >= SPACE_WARNING_PERCENT);
         let quota_setting = if self.role == NodeRole::Member { "--quota-backend-bytes" } else { "KV_QUOTA_BYTES" };
