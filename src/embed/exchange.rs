@@ -120,9 +120,9 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
-    // A server whose member was removed becomes a client, by departing as `Replaced`. That departure may delete the server's data, so it is
-    // skipped if the responder's view shows that the data is outdated. The server's own check of that view then makes it fail, after which
-    // it can depart as `Outdated`.
+    // A server whose member was removed departs as `Replaced`: it becomes a client, and its old data may later be deleted. Outdated data
+    // must be kept, so do not depart here if the responder's view shows the data to be outdated. That view makes the server fail instead,
+    // and the node then departs as `Outdated`, which keeps the data.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }
@@ -152,9 +152,8 @@ pub(super) async fn observe(
 ) -> Sender {
     // `ours` is this node's view. An unbound node has none.
     let Some(ours) = node.known() else {
-        // Do not join a restored cluster that will never serve; `abandoned` then gives the reason. Nor join a cluster that is read-only
-        // because it has discovered an older one. A report lists that older cluster in `older_clusters` if it has a quorum, and otherwise
-        // in `claims`, which is unrelated to a successor's claims.
+        // Join only a cluster that can take writes. A restored cluster that was abandoned never will. A cluster that has discovered an
+        // older one is read-only: its report lists the older cluster in `older_clusters` if that has a quorum, and otherwise in `claims`.
         let is_abandoned = report.and_then(|report| report.profile.as_ref()).is_some_and(|profile| !profile.abandoned.is_empty());
         let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
         if is_writable
@@ -208,9 +207,9 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
     let own = Run { who: node.me(), session: node.driver.session };
     let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
 
-    // If the cluster has a sole server, only that server can change the cluster. So a newer view that lists this sole server at another
-    // address, `url`, comes from a copy of its directory that has added servers of its own, and is ignored. The exception is a server that
-    // has itself just moved, so that its own view has an old address too. Such a server ignores the view only if a twin answers at `url`.
+    // Only the sole server can change its cluster. So a newer view that lists this server at another address, `url`, normally comes from a
+    // copy of its directory, and is ignored. But if this server has just moved, `url` may be its own former address. In that case the view
+    // is ignored only if a twin answers at `url`.
     if is_sole && let Some(url) = previous_url(None, view, own.who) {
         let has_moved = previous_url(None, ours, own.who).is_some();
         if !has_moved || twin_at(node, url, own).await.is_some() {

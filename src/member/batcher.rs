@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A batch in flight takes one of the `BatchLimits::in_flight` *slots*. While any slot is taken, a new batch must have at least as many
-//! requests as the previous one. The reason is that the callers of a completed batch return one by one. Without the rule, the first caller
-//! would take the free slot alone, and the disk would be idle while all other callers wait for a slot.
+//! requests as the previous one. This keeps batches large: the callers of a completed batch send their next requests one by one, so the
+//! first of them would otherwise take the free slot alone, and all others would have to wait for another slot.
 //!
 //! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. So there, a batch that has
 //! no slot or is too short is dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced

@@ -113,9 +113,9 @@ impl Timeline {
         Timeline { parent: Some(parent), predecessors, forks: self.known_forks(point.cluster_id), ..Timeline::default() }
     }
 
-    /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id. It becomes a predecessor, so that
-    /// the named timeline contains the history up to there. `incarnations` identify the members' data directories, and through them the
-    /// cluster's earlier backups, which have no timeline id.
+    /// Returns this timeline with the given id. Backups from before the naming lack that id, and must still be recognized as this
+    /// timeline's past. So two things are recorded: `now`, the last point without an id, as a predecessor; and `incarnations`, the random
+    /// ids of the members' data directories, which those backups contain too.
     pub(crate) fn named(&self, id: u64, now: TimelinePoint, incarnations: Vec<u64>) -> Timeline {
         Timeline { id, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations, ..self.clone() }
     }

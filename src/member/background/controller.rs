@@ -260,9 +260,11 @@ impl Controller {
         self.delayed
     }
 
-    /// Checks a request that would bring the bytes in use to `needed`. A request over the quota gets `Exceeded`, unless a compaction is
-    /// running. It is then unknown how many bytes will remain, so the request gets `Available`. It gets `Pending`, however, if the previous
-    /// compaction has kept more than the quota, or if the overdraft is used up.
+    /// Checks a request that would bring the bytes in use to `needed`.
+    ///
+    /// Beyond the quota the result is `Exceeded`, unless a compaction is running. The compaction may free enough space, so the request is
+    /// then admitted (`Available`). It has to be retried (`Pending`) if that looks unlikely: the previous compaction has left more than the
+    /// quota in use, or the overdraft is used up.
     pub fn check_quota(&self, needed: u64, is_compacting: bool) -> Quota {
         match self.quota {
             Some(quota) if needed > quota && !is_compacting => Quota::Exceeded,
