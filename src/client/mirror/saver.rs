@@ -176,10 +176,10 @@ impl Saver {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
 
-            // An unchanged stamp is never saved. If no key has changed, a new stamp is worth a sync only if:
+            // Each save costs a sync. So if no key has changed, save only a stamp that differs from the saved one, and only if:
             // - the saved confirmation is old, or missing (0);
-            // - the public revision has dropped to 0, which means that no revision is public;
-            // - the public revision has moved, and the file has changes beyond its saved public revision; or
+            // - a proxy that restarts from the file would show too much, because no revision is public any more (0);
+            // - it would show too little, because saved changes that were not public may have become so; or
             // - this is the last save.
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
             let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);

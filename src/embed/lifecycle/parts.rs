@@ -142,9 +142,10 @@ impl NodeParts {
         // timeout, so half of that time is kept for the bootstrap itself.
         let delay = if is_supervised { config.bootstrap_delay } else { config.bootstrap_delay.min(config.start_timeout / 2) };
         paxos.listen_for(delay.div_duration_f64(TICK).ceil() as u64);
-        // With `KV_RESTORE=auto` the bootstrap stays allowed despite `KV_BOOTSTRAP=false`, because the self-restore then refuses an empty
-        // cluster by itself. `file.has_joined` means that the directory has belonged to a cluster before. Such a node never bootstraps. If
-        // it knows a *successor*, a cluster that was restored to replace its own, it joins only that cluster.
+        // In two cases the node must not bootstrap, and waits for an existing cluster:
+        // - `KV_BOOTSTRAP=false`, unless `KV_RESTORE=auto` is set. An automatic restore needs the bootstrap to agree on the restored
+        //   cluster, so `self_restore` takes over the job of refusing an empty one.
+        // - Its directory has belonged to a cluster before. If that cluster has a known *successor*, the node joins no other.
         if !(config.bootstrap || config.auto_restore) || file.has_joined {
             paxos.forbid_bootstrap(from_id(&file.successor));
         }

@@ -479,9 +479,8 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
         }
     };
 
-    // Each answer pairs the outcome of the linearizable read with whether the serializable read has succeeded. Either one makes the store
-    // readable. The first can be `Ok` although the second has failed: a denied permission counts as an answer only for the linearizable
-    // read, and the token may have been renewed in time for only that read.
+    // Each answer has the outcome of a server's linearizable read, and whether its serializable read has succeeded. The two are separate
+    // calls, and either can fail alone, so the store counts as readable if any server has answered one of them.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
     let mut found = Vec::new();
     let mut failures = Vec::new();

@@ -185,8 +185,8 @@ impl Service<Request<Body>> for AuthChannel {
             request.headers_mut().insert(CLUSTER, cluster.clone());
         }
 
-        // `ResponseMemory::current` is set only while a proxy forwards a call. A large response then waits for memory before its body is
-        // read. No frame arrives during that wait, so `gate` itself records activity while a write's response waits.
+        // If a proxy is forwarding this call, `gate` holds a large response back until there is memory for it. The gate gets `activity` so
+        // that it can keep this wait from being mistaken for a member that has stopped sending.
         let response = self.channel.call(request);
         let activity = self.activity.clone();
         let response = match ResponseMemory::current() {
