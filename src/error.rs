@@ -521,8 +521,7 @@ apply_errors! {
     InvalidAuthMgmt = INVALID_ARGUMENT, "etcdserver: invalid auth management";
     /// Users or roles have changed since the token was issued.
     AuthOldRevision = INVALID_ARGUMENT, "etcdserver: revision of auth store is old";
-    /// A password was given for a user that has no password. etcd's auth store returns this error, which is the only one of that store that
-    /// etcd's table omits.
+    /// A password was given for a user that has no password. The text is from etcd's auth store, not from etcd's table of errors.
     NoPasswordUser = UNKNOWN, "auth: authentication failed, password was given for no password user";
 
     /// The cluster has no leader.

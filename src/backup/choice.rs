@@ -85,9 +85,9 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster, and that copy has run at none of `own_urls`.
 ///
-/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy is no bystander if it has run on a machine that is
-/// missing from `own_urls`, and yet was a voter in the original's last backup. Such a copy may be a trial or a real restore, so the
-/// operator has to choose between the copy and its original.
+/// Most such copies are [bystanders](lineage::bystanders), which the caller has already dropped. A copy is left if it has run on one of the
+/// original's machines that is not in `own_urls`. Real restores are usually made on the original's machines, so this copy may be more than
+/// a trial, and the operator has to choose between it and the original.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),

@@ -132,15 +132,16 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let Candidate { log_summary: own, source: head, .. } = &side.head;
     let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.log_summary);
 
-    // A *fork* records the point at which one timeline branched off another, and either of two sides may hold that record. The side's own
-    // revisions start after the last fork from its cluster, or else after the cluster's first revision. Two sides on one timeline have no
-    // record of where they diverged, so no range is reported for them.
+    // The side's own revisions follow `last_shared`. That is the revision of the last *fork* from the side's cluster, or the cluster's
+    // first revision if that is later. A fork records where a timeline branched off an earlier one, and is stored with the later timeline.
+    // That may be this side's or another's, so search in both directions.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let last_fork = forks.filter(|fork| fork.cluster_id == own.cluster_id).max_by_key(|fork| (fork.revision, fork.is_ancestor));
     let last_shared = last_fork.map_or(0, |fork| fork.revision).max(own.first_revision);
-    // Revision 0 means "unknown". The start is unknown if neither a fork nor the first revision gives one. It is also unknown if the last
-    // fork has no revision, but has `is_ancestor` set: the later timeline began with the state at that fork, so the two sides share all
-    // revisions up to an unknown one.
+    // Report no range if the point of divergence is unknown. That is so in three cases:
+    // - Neither a fork nor the cluster gives a revision, so `last_shared` is 0.
+    // - The last fork says that the sides share a past (`is_ancestor`), but not up to which revision.
+    // - Another side is on the same timeline, so no fork records where the two diverged.
     let is_start_known = last_shared > 0 && last_fork.is_none_or(|fork| fork.revision > 0 || !fork.is_ancestor);
     let revision = own.revision.max(head.revision);
     let is_range_known = is_start_known && revision > last_shared && !others().any(|other| other.shares_timeline(own));

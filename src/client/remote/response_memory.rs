@@ -140,9 +140,10 @@ impl ResponseMemory {
                         break admitted;
                     }
                 };
-                // `Account::admit` fails only if the queue discards this waiter. The call has already been executed, so its response then
-                // passes without a charge. `unattributed` counts the memory in the pool, but not against the caller's connection. That
-                // connection must not be closed as stalled while the proxy is still receiving.
+                // The call has already been executed, so the response must pass even if the admission has failed. It then has no charge.
+                //
+                // A connection that holds memory without making progress may be closed as stalled. The caller can make none until the proxy
+                // has received the response, so `unattributed` charges the memory to the pool alone.
                 *lock(charge) = admitted.ok().map(Charge::unattributed);
             }
         }
