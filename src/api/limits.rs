@@ -63,8 +63,8 @@ const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 /// The buffers in which the gateway receives a large response and converts it to JSON.
 const GATEWAY_READ_BYTES: usize = 1 << 20;
 
-/// A connection may always have this many streams, even if the pool has no room for more. Otherwise a new connection could open none while
-/// the other connections use up the room, as they may also do after the limit has been lowered.
+/// A connection may open this many streams even if the pool has no room for them. Otherwise the streams of other connections could fill the
+/// pool, and a new connection could make no call at all.
 const STREAMS_FREE: usize = 3;
 
 /// A request up to this size is covered by the memory charged for its stream, so that small requests are neither slowed nor refused.

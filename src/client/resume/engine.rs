@@ -129,8 +129,8 @@ struct OpenWatch {
     first_sent: i64,
     /// The watch's position at the creation. Earlier events are only replayed for the detection of a restore, and are not delivered.
     first_delivered: i64,
-    /// A position in the count of the stream's progress responses. A response up to this position can belong to a request that was sent
-    /// before the watch was created, so only later responses cover the watch.
+    /// The number of progress responses on this stream, counted from its start, that may answer requests from before the watch's creation.
+    /// Those responses may not cover the watch; all later ones do.
     progress_horizon: u64,
     /// The events of a revision that continues in the next response.
     fragments: Fragments,
@@ -583,9 +583,8 @@ impl Watch {
             return;
         }
 
-        // `listed` is the revision of the Range from which the watch has started, as in `list_then_watch`. A Range shows no deletions, so
-        // an unseen event up to that revision does not count as a sign of a restore. Once the replay is over (`is_synced`), 0 ends that
-        // exception.
+        // A watch that continues from a listing, as in `list_then_watch`, has seen no events up to the listing's revision (`listed`). So
+        // its first replay may bring unseen events up to there without being a sign of a restore. That exception ends with the replay.
         if is_synced {
             self.cursor.seen.listed = 0;
         }

@@ -38,8 +38,8 @@ const INVITATIONS_IN_FLIGHT: usize = 32;
 /// Accepts an operator's order to rebuild the cluster. The node's lifecycle carries it out later.
 ///
 /// # Errors
-/// `Ineligible` if the node was not started by `Node::supervise`; `Busy` if the last survey had no such source, or the source's cluster has
-/// a quorum again.
+/// `Ineligible` if the node was not started by `Node::supervise`, if the last survey had no such source, or if the source's cluster has a
+/// quorum again.
 pub(in crate::embed) fn accept(node: &NodeContext, order: &RecoveryOrder) -> Result<()> {
     if !node.report().is_supervised {
         return Err(ineligible(NOT_SUPERVISED, "this node cannot change its role by itself"));

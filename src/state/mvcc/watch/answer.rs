@@ -52,8 +52,8 @@ impl WatchAnswer {
     /// [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        // A response with several batches never needs a reader, because `split_off_excess` keeps batches together only if all are cheap to
-        // encode. Another stream that shares a batch may mark it as large later, for lack of memory, but by then its encoding is cached.
+        // Only a response with a single batch can need a reader, because `split_off_excess` separates the large ones. Another stream may
+        // mark a batch as large afterwards, but only for `prev_kv`. For such a watch, `split_off_excess` has already cached the encoding.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
