@@ -80,8 +80,9 @@ pub(crate) struct Proxy {
 enum MemberList {
     /// The store's answer, unchanged.
     Members,
-    /// The store's answer, with this URL of the proxy added. If the caller is etcd's Go client in a long-running program, the URL replaces
-    /// the voters' client URLs instead.
+    /// The store's answer, changed to include this URL of the proxy. Tools such as etcdctl get the URL in addition to the members' own. A
+    /// long-running program with etcd's Go client gets it in place of the voters' URLs: it could otherwise fetch its next list directly
+    /// from a member, and forget the proxy.
     MembersWith(String),
     /// The registered proxies, in place of the members.
     Proxies(Box<Proxies>),

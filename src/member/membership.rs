@@ -16,11 +16,11 @@
 //! # Invariants
 //! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. While it waits for its
 //!   automatic promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
-//! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions:
-//!   - A removal can have the effect that a pending member would no longer raise the quorum: for example, three voters need the same quorum
-//!     as two. The member is then promoted without further waiting, but that takes one more commit after the removal.
-//!   - If two pending members are running, both are normally promoted before they have the log. But while a voter is down, they wait until
-//!     one of them has the log.
+//! - A pending member is promoted as soon as its vote can help to form a quorum, so it helps as early as in etcd. There are two exceptions:
+//!   - A removal leaves an even number of voters. One more voter would then not raise the quorum (two voters and three both need two), so
+//!     the pending member's vote could help at once. But its promotion is a separate entry, which takes one more commit.
+//!   - Two pending members are running while a voter is down. They are promoted only once one of them has the log, whereas with all voters
+//!     up, neither needs the log.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits for one. With `strict_reconfig`, it is rejected immediately unless [a quorum is up](quorum), or the

@@ -300,8 +300,8 @@ impl NodeContext {
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
-        // `abandoned` is the reason that a restored cluster will never serve, and is empty for any other cluster. Hide the `origin` of an
-        // abandoned cluster, which describes its creation, or nodes of releases up to 0.1.4 would join that cluster.
+        // A restored cluster that will never serve is *abandoned*, and must not attract other nodes. Nodes of releases up to 0.1.4 join a
+        // restored cluster whenever its `origin` tells them to, so an abandoned cluster reports no origin.
         let profile = self.profile();
         if !profile.abandoned.is_empty() {
             origin = None;
@@ -370,8 +370,8 @@ impl NodeContext {
     /// writes since the departure was recorded. Returns whether the node still has to leave; if not, the departure is cleared.
     pub async fn confirm_superseded(&self) -> bool {
         let Some(arbiter) = self.recovery.arbiter() else { return true };
-        // The departure came from a meeting with the other cluster, so only the log is left to check. The arbiter does not ask the peers
-        // again, and never awaits the `pending()` that stands for their answers. `SetAside` is its verdict that the data must give way.
+        // The meeting with the other cluster has settled all of the arbiter's checks except that of the log. So `decide` does not ask for
+        // the peers' answers, and `pending()` is only a placeholder for them. `SetAside` means that this server must give up its data.
         let leaves = matches!(arbiter.decide(Facts::after_meeting(lifecycle::Subject::Node), pending()).await, Step::SetAside(_));
         if !leaves {
             self.departure.send_if_modified(|current| current.take_if(|reason| matches!(reason, Departure::Superseded(_))).is_some());

@@ -268,16 +268,15 @@ impl MembershipView {
         Some(Membership::new(vec![voters, goal], self.nodes()).map_or(Step::Wait, Step::Promote))
     }
 
-    /// A learner that was added as a voter and is ready for promotion; `None` if there is none. The quorum of n voters is n / 2 + 1,
-    /// rounded down.
+    /// Chooses a learner that is ready for promotion; `None` if there is none. Only the learners that were added as voters are considered.
     ///
-    /// The first case that applies chooses the learner:
+    /// The first case that applies decides. "2 of 3" stands for a quorum of two among three voters.
     ///
-    /// 1. The number of voters is even, so one more leaves the quorum unchanged: 2 of 2 becomes 2 of 3. Any such learner is ready, even one
-    ///    that is down, but one that is up is preferred.
+    /// 1. The number of voters is even, so one more leaves the quorum unchanged: 2 of 2 becomes 2 of 3. Any learner is ready, even one that
+    ///    is down, but one that is up is preferred.
     /// 2. The number is odd, so one more raises the quorum: 2 of 3 becomes 3 of 4. A learner is ready if it is up and has the log.
-    /// 3. The number is odd, and all voters and two such learners are up. One of the two is ready even without the log, and the other
-    ///    follows by case 1. Together they let the cluster survive one more failure: 2 of 3 becomes 3 of 5.
+    /// 3. The number is odd, and no learner qualifies for case 2, but all voters and at least two learners are up. One learner is ready
+    ///    without the log, and another follows by case 1. Together they let the cluster survive one more failure: 2 of 3 becomes 3 of 5.
     fn ready_voter(&self) -> Option<u64> {
         let voters = self.voters();
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
