@@ -424,9 +424,9 @@ impl Member {
 
     /// Whether all peers rewrite queue keys. `None` if no peer has said no, but some have yet to answer a ping.
     ///
-    /// A *queue key* holds a client's place in the queue of a lock or an election. When the client repeats its Lock or Campaign call,
-    /// releases from 0.1.7 on write that key again. The earlier call may still be trying to delete the key, and that deletion spares the
-    /// key only if it was rewritten. So `client/queue` retries a failed deletion only if all peers rewrite the keys.
+    /// `client/queue` asks this before it retries deleting the *queue key* of a cancelled Lock or Campaign call. That key holds the
+    /// client's place in the queue, and the client may have called again at a peer since, and be using the same key. A peer of release
+    /// 0.1.7 or later rewrites the key in that case, which makes the late deletion skip it. With an earlier peer, the key would be lost.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);

@@ -25,8 +25,8 @@ fn texts(urls: &[Url]) -> Vec<String> {
 
 /// # Membership
 impl Client {
-    /// Adds a voting member, which then has to be started. Until it is running, a quorum is harder to reach, so prefer
-    /// [`member_add_learner`](Self::member_add_learner).
+    /// Adds a voting member, which then has to be started. In a quorate cluster, the member raises the quorum only once it runs. In an etcd
+    /// cluster it may raise the quorum at once, so prefer [`member_add_learner`](Self::member_add_learner) there.
     pub async fn member_add(&self, peer_urls: &[Url]) -> Result<Member> {
         self.add_member(peer_urls, false).await
     }

@@ -130,9 +130,8 @@ impl RaftService {
             let bytes: usize = proposal.commands().iter().filter(|command| needs_space(command)).map(Message::encoded_len).sum();
             late_bytes = late_bytes.saturating_add(bytes);
 
-            // `request.committed` is `None` if the leader reports no commit, and `None` is less than any index. `may_refuse_puts` says
-            // whether the other voters form a quorum without this member; a voter with a full disk can count only if the puts are already
-            // committed.
+            // Refuse the puts only if the other voters form a quorum without this member. Which of them count depends on whether the entry
+            // is already committed; see `may_refuse_puts`. If the leader reports no commit, its `None` is less than any index.
             let is_committed = entry.id.map(|id| id.index) <= request.committed.map(|id| id.index);
             if bytes > 0 && late_bytes > LATE_PUT_BYTES_MAX && self.fitness.may_refuse_puts(is_committed) {
                 return Err(ApplyError::NoSpace.into());

@@ -177,8 +177,8 @@ impl StateRepair {
     /// The members that are expected to have an intact and current state. The leader comes last, because it is the busiest.
     fn sources(&self) -> Vec<RepairSource> {
         let machine = &self.ctx.machine;
-        // CORRUPT alarms name the members whose state differs from the majority's. If they leave the correct state unknown, no member can
-        // be trusted.
+        // A member without a CORRUPT alarm is normally trusted. But if an alarm names no member, or at least half of the voters have one,
+        // it is unknown which state is correct, so there is no source.
         if machine.is_all_corrupt() {
             return Vec::new();
         }

@@ -55,8 +55,8 @@ pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState
     let ip = match config.advertised_ip() {
         Ok(ip) => ip,
         Err(_) => {
-            // The first row of the table in the module docs yields no address, so resolve the names. `known` is the cluster that this node
-            // has joined, if any, and `own` is its entry among that cluster's servers and founders.
+            // Neither `ADVERTISE_IP` nor an IP in `JOIN` gives an address, so resolve the names. `before` is the node's previous address,
+            // which `resolve` uses as a fallback. It is known only if the state on disk lists this node as a server or founder.
             let before = state.own(node).and_then(|own| own.peer_url.parse::<Url>().ok()?.listen_ip());
             tokio::select! {
                 biased;
