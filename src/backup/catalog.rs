@@ -193,9 +193,9 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // A restore supersedes a timeline only up to the end that the restore saw. If two ends have the same state, their times order
-            // them. Include the heartbeat's time, so that the end of an idle cluster keeps advancing, and a trial restore cannot supersede
-            // that cluster while it runs.
+            // Date the end by the heartbeat, so that it advances even while the cluster is idle: points with the same revision and index
+            // are ordered by time. A restore supersedes a timeline only up to the end that it saw. If an idle cluster's end stood still, a
+            // trial restore would supersede that cluster although it still runs.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end

@@ -171,7 +171,8 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
             restore(None).map_err(as_damage)
         }
     };
-    // Restore on a separate thread, so that a member that starts next in this process can reuse the freed memory.
+    // glibc keeps freed memory for the thread that used it, until that thread exits. So restore on a short-lived thread: a member that
+    // starts next in this process can then reuse the memory.
     let restored = if environment::is_simulated() { run() } else { threads::run_apart("quorate-restore", run) };
 
     // Even a failed restore may have created the lock file.
@@ -479,10 +480,10 @@ impl NewMember<'_> {
         cluster.restored.keys = state.machine.store().keys() as u64;
         restored::reset(&state.machine, &cluster.metas, cluster.restored.revision)?;
 
-        // A large delete takes much memory, and the allocator may keep that memory after the restore. A member that starts next in this
-        // process would need as much again to index the deleted keys, and might pass its `memory-ceiling`. A bump compacts the whole
-        // history anyway, so drop those keys now. There is enough room without this if the delete removed less than a quarter of all keys,
-        // which equals a third of the remaining `keys()`.
+        // After replaying a large delete, compact now, to save memory. The allocator may keep the memory that the delete took, and a member
+        // that starts next in this process would need as much again to index the deleted keys. Together that could exceed its
+        // `memory-ceiling`. Compacting loses nothing, because a bump marks the whole history as compacted anyway. A delete counts as large
+        // only if it removed at least a quarter of all keys, which is a third of the remaining `keys()`.
         if self.options.bump_revision > 0 && largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
             // `reset` has changed only the stored state, so open it again.
             drop(state);

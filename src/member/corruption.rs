@@ -308,7 +308,8 @@ impl CorruptionChecker {
             {
                 return false;
             }
-            // No hash can get a majority, or the wait for the missing voters has timed out. Id 0 stands for all members.
+            // No hash can get a majority, or the wait for the missing voters has timed out. Raise the alarm for no specific member (id 0),
+            // which stops all writes.
             Finding::Confirmed(_) => vec![0],
         };
 

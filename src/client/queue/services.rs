@@ -15,10 +15,9 @@
 //!
 //! If the mod revision has changed, the key is deleted only if an older key is still ahead of it, because it then cannot hold the lock.
 //!
-//! A key is *granted* when a call returns it as the holder. No deletion is pending for the mod revision of a granted key, so a later call
-//! need not write the key again. Each member therefore remembers the mod revisions that it has granted, and a holder that calls the same
-//! member again writes nothing, as in etcd. In the example, B has not granted revision 20, so it cannot tell whether A has granted or
-//! abandoned the key. If B skipped its write, A would delete the key while B's caller holds the lock.
+//! The write can be skipped if the key's mod revision is known to be *granted*: a call has returned it as the holder, and has therefore
+//! left no deletion pending. A member knows this only of its own grants, which it remembers. So a holder that calls the same member again
+//! writes nothing, as in etcd. In the example, B must write, because it cannot tell whether A has granted or abandoned revision 20.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
