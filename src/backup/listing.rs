@@ -189,8 +189,9 @@ impl LogInfo {
         // `continued` succeeds if the backup's chain reaches the end of the timeline. The backups are ordered oldest first.
         let first_revision = backups.iter().find(|base| choice::continued(catalog, base).is_ok()).map(|base| base.revision);
         let is_in_archive = |backup: &BackupInfo| store.open(&backup.name).is_err_and(|error| is_archived(&error));
-        // `None` means that the timeline has no readable backup. But any backup without a lineage may belong to it, so the log is not
-        // called damaged if such a backup is merely archived or encrypted. Otherwise the log is damaged if no backup leads to its end.
+        // A log is useless, and counts as damaged, unless a backup leads to its end. `None` means that no backup is known to belong to this
+        // timeline. One may still exist, because the lineage of an archived or undecryptable backup cannot be read. The first two arms give
+        // the log that benefit of the doubt.
         let soundness = match backups.last().map(|newest| choice::continued(catalog, newest)) {
             None if catalog.backups.iter().filter(|backup| backup.lineage.is_none()).any(is_in_archive) => Soundness::Archived,
             None if catalog.backups.iter().any(|backup| backup.is_encrypted() && backup.lineage.is_none()) => {

@@ -172,8 +172,9 @@ impl Takeover {
     /// Adjusts this takeover for a restore of the latest state of the cluster `source`. `has_log` says whether that cluster shipped its
     /// log.
     ///
-    /// A [`Kind::Rollback`] becomes [`Kind::Latest`], which does not give up the writes of `source`, if there is a shipped log or the
-    /// directory is a client's. It stays a rollback if it replaces a server's data with a backup that no log continues.
+    /// An operator who asks for the latest state does not mean to give up writes of `source`, so a [`Kind::Rollback`] becomes
+    /// [`Kind::Latest`]. The exception is a restore over a server's data without a shipped log. The latest state is then only the last
+    /// backup, and replacing the server's data with it is still a rollback.
     pub(super) fn of_latest(&self, source: u64, has_log: bool) -> Takeover {
         let mut adjusted = self.clone();
         if let Kind::Rollback(directory) = self.kind

@@ -47,7 +47,8 @@ pub(super) struct Verdicts {
     pub is_running: bool,
     /// Whether a majority of the voters is running.
     pub has_majority: bool,
-    /// The voters known to be running. While this server has a leader, the list has no voter but this server.
+    /// The voters known to be running, including this server. The others are tracked only while there is no leader, because a leader
+    /// already proves a majority.
     pub running_voters: Vec<u64>,
     /// For an embedded node: the ids of the clusters that this cluster replaces, from the node's own record of its cluster. Earlier
     /// releases stored these ids only in that record, so they correct the [forks](crate::raft::timeline::forks) in the log summary.
@@ -122,9 +123,9 @@ impl Verdicts {
         }
 
         let own_voter = |url: &String| self.file.voters.get(url).copied().unwrap_or(0);
-        // Both clusters may list the same address, but only one server can run there. So an address from the rival's list counts only in
-        // three cases: its voter is the server that was met; this cluster has no voter there; or the rival has a majority, and the address
-        // is not this server's own.
+        // An address that only the rival lists may have a server of the rival. If both clusters list an address, only one of them can have
+        // a server there, and it is presumed to be this cluster. There are two exceptions: the rival's server was just met at that address;
+        // or a majority of the rival runs, and so may be at any address but this server's own.
         let may_be_at = |(url, id): &(&String, &u64)| {
             **id == rival.member_id || own_voter(url) == 0 || (has_majority && own_voter(url) != self.file.member_id)
         };

@@ -43,8 +43,8 @@ fn commands_of(entry: &RaftEntry) -> &[Command] {
 impl StateMachine {
     /// Takes a committed entry from Raft, and applies it. Adds the operations that have run on this thread to `inline_ops`.
     ///
-    /// The entry *passes* unless the state follows Raft: it has no effect for now, and the outcomes of its commands are reported as
-    /// unknown. The state does not follow Raft while it is:
+    /// If the state cannot take the entry now, the entry *passes*: Raft moves on without it being applied, and the outcomes of its commands
+    /// are reported as unknown. That happens while the state does not *follow Raft*, because it is:
     /// - behind or ahead of Raft, after a repair;
     /// - *paused* for a repair, which is unrelated to the pauses between steps;
     /// - *halted* by damage: paused, and unusable until it is replaced.
