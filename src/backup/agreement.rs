@@ -206,7 +206,7 @@ fn is_disputed(leader: &BackupSetup, others: &[(String, BackupSetup)]) -> bool {
         if has_key { other.has_base } else { Some(false) }
     };
     let views = || others.iter().filter(|(_, other)| other.is_continuous).filter_map(|(_, other)| can_restore(other));
-    // `views` leaves out the leader, which is one more able server: `unable > able` is the same as `unable >= able + 1`.
+    // The condition is `unable >= able + 1`, where the 1 is the leader, which `views` leaves out.
     views().filter(|can| !can).count() > views().filter(|can| *can).count()
 }
 

@@ -11,8 +11,8 @@
 //! # Invariants
 //! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing a backup to restore destroys
 //!   nothing, so the weaker relation [`supersedes`](Lineage::supersedes) is enough for that.
-//! - A later timestamp is never a reason to prefer a different state. Timestamps can only cast doubt on an order. That happens in two
-//!   cases: for backups without a timeline id, and after a rollback.
+//! - A backup never supersedes a different state just because it was made later. Timestamps only act as a veto where the evidence is weak:
+//!   a rollback, or a matching cluster id alone, does not let a backup supersede one that was made after it.
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};

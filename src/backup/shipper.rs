@@ -172,9 +172,9 @@ impl Shipper {
         }
     }
 
-    /// Prepares for the server's stop. The server still acknowledges writes until its ports are closed. Returns a task that ships those
-    /// last writes, or `None` if this member does not ship. The task has its own cursor, because the member hands over its leadership
-    /// first.
+    /// Returns a task that ships the writes which a stopping server acknowledges until its ports are closed; `None` if this member does not
+    /// ship. Call it before the stop begins. A stopping member hands over its leadership, which clears the shared cursor, so the task takes
+    /// a copy of the cursor now.
     pub async fn last_upload(self: Arc<Self>) -> Option<impl Future<Output = ()>> {
         let position = || self.cursor().filter(|cursor| cursor.index > 0 && self.is_resumed());
         let deadline = Instant::now() + RESUME_TIMEOUT;
@@ -472,9 +472,8 @@ impl Shipper {
 
     /// The index of the last entry that is known to be committed, and a lower bound of the revision at that entry.
     fn committed(&self) -> (u64, i64) {
-        // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. So no later entry has
-        // contributed to the member's revision. Read the revision of the member's own key-value store first: it is then at most the
-        // revision at `exposed`.
+        // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. Read the revision before
+        // it. In the other order, a later entry could be applied in between, and the revision would be too high for `exposed`.
         let revision = self.member.store().revision();
         let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
         (exposed, revision)

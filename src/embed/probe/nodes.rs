@@ -53,8 +53,8 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// in `ProbeSchedule::frequent` are polled at this interval at other times too.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that may replace a server polls at least three times per [`EmbedConfig::replace_after`], so that a restarted leader, which
-/// knows no clients, hears of it in time even if a message is lost. The resulting `ProbeSchedule::interval_max` is never shorter than this.
+/// The lower limit of `ProbeSchedule::interval_max`. That interval is otherwise a third of [`EmbedConfig::replace_after`]: a restarted
+/// leader knows no clients, and should hear of one before it has to replace a server, even if a poll is lost.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and

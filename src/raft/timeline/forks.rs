@@ -150,8 +150,8 @@ pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
     // Collect the claims up to the first self-restore.
     let mut stated: Vec<Fork> = Vec::new();
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
-        // Not every automatic fork is a self-restore. A running cluster also begins a new timeline if its backup store contradicts its
-        // log, as after its machines were reverted. That fork has the cluster's own id, so skip this cluster and those in `stated`.
+        // A self-restore creates a new cluster, so its fork names a cluster that is not in the family so far. An automatic fork can also
+        // stay within one cluster: a running cluster begins a new timeline if its backup store contradicts its log.
         let is_from_further_cluster = family(cluster_id, &stated).all(|id| id != fork.cluster_id);
         let is_self_restore = fork.is_ancestor && fork.kind() == ForkKind::Automatic && is_from_further_cluster;
 
