@@ -27,24 +27,24 @@
 //!   tail.
 //! - Only then does it apply the batch to the backend.
 //!
-//! Memory is therefore always ahead of the backend by the unsynced batches. If the backend fails, or has lost its last batches when it is
-//! reopened after a full disk or a shortage, the unsynced batches are reapplied in order, starting after the sequence number in the
-//! backend's manifest. Readers are not affected.
+//! The unsynced batches stay in memory because the backend may lose them: a write can fail, and reopening the backend, as after a full
+//! disk, can drop its last batches. The lost batches are then reapplied in order, starting after the sequence number in the backend's
+//! manifest. Readers are not affected.
 //!
 //! ## Dead records
 //! A dead record in the tail is never written; one in a block is marked in the block's bitmap. A block without live records is deleted
 //! immediately. A block that is less than half live is rewritten, together with small neighbours, by [`collect`](History::collect).
 //!
-//! Marking needs no log entry, so a compaction completes even on an idle store. Marks made between two entries are written with one of the
-//! next two batches. If no entry was committed meanwhile, that batch repeats the argument of the last `commit`. A crash may undo the marks;
-//! the caller marks the records again after a restart.
+//! Marking needs no log entry, so a compaction completes even on an idle store. Marks made between two entries are written by the next
+//! `write_out`. If no entry was committed meanwhile, their batch repeats the argument of the last `commit`. A crash may undo the marks; the
+//! caller marks the records again after a restart.
 //!
 //! # Block fill and write amplification
-//! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
-//! only when their records and the new ones together fill a block. All the old records then land in that full block, and are not repacked
-//! again. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and twice when
-//! records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in place would write each
-//! record up to 31 times when records arrive one at a time.
+//! A block holds up to 32 records, so a batch of a few records creates a small block. Adding them to the last block instead would rewrite
+//! that block for each batch, and so write a record up to 32 times. The small blocks at the end are therefore left alone until their
+//! records and the new ones together fill a block. All their records then move into that full block, and are not repacked again. So **each
+//! record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and twice when records arrive a
+//! few at a time. There are never more than 31 trailing small blocks.
 //!
 //! # Measurements
 //! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine. Where two figures are given, the first
@@ -404,8 +404,8 @@ impl History {
     /// Marks records dead. The caller promises not to read them again, although `get` may still find them for a while. Unknown and dead
     /// revisions are skipped, so that a call may be repeated.
     ///
-    /// Marks made within a log entry are stored with that entry. Marks made between two entries are stored with one of the next two
-    /// batches. A crash before then undoes them, newest first, so the stored marks are always a prefix of the marks that were made.
+    /// Marks made within a log entry are stored with that entry. Marks made between two entries are stored by the next `write_out`. A crash
+    /// may undo the newest marks, but the stored marks are always a prefix of the marks that were made.
     ///
     /// The tail's lock is held during the call, so callers should mark thousands of records at a time, not millions.
     pub fn mark_dead(&self, revs: &[Revision]) {

@@ -189,9 +189,9 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     Err(failure)
 }
 
-/// Re-enables writes. A cluster refuses them once it finds an older cluster with the same `JOIN`. This function marks the known older
-/// clusters as *dismissed*, so that they no longer count. The record lists those that have a quorum. Those without a quorum, the
-/// *claimants*, are stored separately.
+/// Re-enables writes, which a cluster refuses once it finds an older cluster with the same `JOIN`. To do so, it marks all known older
+/// clusters as *dismissed* in the record. They come from two lists: the record has the older clusters with a quorum, and this node keeps
+/// its own list of those without one, the *claimants*.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
     let claimants = node.record.claimants();
     let dismiss = |record: &mut Record| {

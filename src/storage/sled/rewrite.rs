@@ -154,7 +154,8 @@ impl Sled {
             // in the live generation.
             state.live()?.chunk(&rewrite.cursor, &[], CHUNK_ENTRIES, max_bytes.min(CHUNK_BYTES))?
         };
-        // A chunk may have an end but no entries, if its range holds only empty values, which are not copied. The cursor still advances.
+        // The cursor advances even if the chunk has no entries. That happens if its range holds only *placeholders*: empty values that
+        // earlier releases wrote, which count as absent.
         let Some(cursor) = chunk.end() else { return Ok(None) };
 
         // Large values that sled still holds move to the value files, and the copy gets pointers to them.

@@ -221,10 +221,11 @@ impl CatchUpStep {
                     continue;
                 }
 
-                // A group gets all of a revision or none of it. So once the step is full, and some group has begun the revision, there are
-                // two cases. If this group has no event of the revision yet (`!is_served`), it defers the revision to the next step.
-                // Otherwise, the later half of `served` defer the revision, which frees room for the earlier half. Deferring all groups but
-                // one would be slower: the revision would take one step for each group.
+                // If the step fills up in the middle of a revision, some groups must defer that revision, because no group may get only a
+                // part of it:
+                // - If this group has not begun the revision (`!is_served`), it defers the revision itself.
+                // - If it has, the later half of `served` drop their events of the revision, which makes room for the earlier half. Keeping
+                //   only one group would make room too, but the revision would then take one step for each group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
                 let is_full = events >= limits.catch_up_events || event_bytes >= limits.queue_bytes;
                 if is_full && !served.is_empty() {

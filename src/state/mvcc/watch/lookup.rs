@@ -39,7 +39,8 @@ const SHARED_REVISIONS_MAX: usize = 4096;
 /// The amount of work that a stream may spend on its next lookup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Credit {
-    /// The credit, in records: an estimate of those that the last lookup has skipped, plus the unneeded records that were scanned since.
+    /// The credit, in records. A scan adds the records that no watch needed, because a lookup would have skipped them. A successful lookup
+    /// resets the credit to the number of records that the next lookup is expected to skip.
     records: usize,
     /// The credit that is needed before the next lookup is tried. After a lookup has run out of credit, the next one waits until the credit
     /// has doubled, so all failed lookups together cost at most twice as much as the last.
