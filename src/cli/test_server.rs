@@ -74,8 +74,8 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
         return Ok(Invocation::Action(Action::Print(GO_HELPER.into())));
     }
 
-    // Parse the member's flags as a server's. The defaults for tests come first, so that the same flag in `flags` overrides them. A test
-    // server serves no clients on the threads of `--threads`, so that default only avoids idle threads.
+    // Parse the member's flags as a server's. The defaults for tests come first, so that the same flag in `flags` overrides them.
+    // `--threads=1` starts no extra threads for clients, which a test server would leave idle.
     let cost = format!("--bcrypt-cost={}", BCRYPT_COSTS.start());
     let flags: Vec<&str> = values(matches, "MEMBER_FLAGS").collect();
     let args = ["--threads=1", "--log-level=error", &cost].into_iter().chain(flags.iter().copied()).map(Into::into);

@@ -17,10 +17,10 @@
 //! # Terms
 //! - A *pin* keeps a compaction from removing the revision that a read uses.
 //! - A *hit* is a key that a Range has found. Its value is held in memory, or reread when the response is encoded.
-//! - A *long read* runs on the blocking pool in steps (`long_reads`). Its `Allowance` limits one step's work.
-//! - A *turn* is one of a few permits that all long reads share. Each step but the first needs one. A read whose allowance is used up
-//!   returns an error. `long_reads` then waits for a turn, and calls the read's closure again. So a closure can give up its captured values
-//!   only when it succeeds, with `mem::take`.
+//! - A *long read* is a closure that `long_reads` calls on the blocking pool, once for each step. An `Allowance` limits a step's work: once
+//!   it is used up, the closure returns an error, and is called again. The closure therefore keeps its captured values until it succeeds,
+//!   and only then moves them out, with `mem::take`.
+//! - A *turn* is one of a few permits that all long reads share. Each step but the first waits for one.
 //!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.

@@ -248,7 +248,7 @@ impl Proxy {
                 }
             }
         }
-        // A read-only Txn that gets here raises `written` too.
+        // The response counts as a write even if the Txn only reads. That is safe: it only requires later reads to be at least as new.
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
     }
 

@@ -83,8 +83,9 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
     }
 }
 
-/// Discards the answers from members of other deployments that happen to have the same token. The caller has no data, so it can recognize
-/// its deployment only by `urls`, the peer URLs that it knows.
+/// Discards the answers from members of other deployments that happen to have the same token. The caller has no data, and so no cluster id
+/// to compare. It recognizes its deployment by `urls` instead: its own peer URLs, or for an operator's command, those of the listed
+/// members.
 ///
 /// A *family* is a cluster and the earlier clusters that it claims to replace. A member belongs to the deployment in each of these cases:
 /// - It *knows* one of `urls`: its `initial-cluster` or its membership has another member there.

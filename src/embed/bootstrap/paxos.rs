@@ -277,7 +277,8 @@ impl PaxosNode {
             return Vec::new();
         }
 
-        // Only these two responses make this node forget the entry's cluster. Only `Bound` records a cluster, below.
+        // Record that the entry has answered. `Unbound` and `Removed` show that its node has no cluster, so forget any cluster that it has
+        // reported before. The cluster in a `Bound` response is recorded below.
         let has_no_cluster = matches!(response, NodeResponse::Unbound { .. } | NodeResponse::Removed { .. });
         self.clusters.answered(at, self.now, !has_no_cluster);
 
