@@ -90,11 +90,11 @@ impl MemberStatus {
         WriteAccess::update(&mut lock(&self.access), refusal).clone()
     }
 
-    /// The write access to report. An embedded node probes the cluster periodically, and its host relies on the result, so a node's member
-    /// reports that `probed` access. Without a probe result, as in a standalone member, the member reports its `own`.
+    /// The write access to report. A standalone member reports its `own`. An embedded node probes the cluster, and its host acts on the
+    /// result, so a node's member reports that `probed` access once it is known.
     ///
-    /// There is one exception, because the probes tolerate a short outage. The member reports its own access if the probes still succeed,
-    /// the member refuses writes, and the node sends its requests to this member rather than to other servers.
+    /// The probes tolerate a short outage, so `probed` may still allow writes that this member already refuses. If the node sends its
+    /// requests to this member, those writes fail, so `own` is reported in that case too.
     fn access(&self, health: &LocalHealth, uses_other_servers: bool) -> WriteAccess {
         let own = self.update_access(health);
         match self.metrics.counters.node.write_access() {

@@ -131,8 +131,9 @@ impl<'a> SelfRestore<'a> {
                     }
                 }
                 (Finding::Restore(point), Some(staged)) if staged.source == source_of(&point) => self.report(Some(&point), true),
-                // The store no longer matches the staged cluster. A proposed cluster may have been chosen, so it cannot be discarded. For a
-                // cluster that was staged during this call, the next arm returns, and opening the directory again decides that.
+                // In the last two arms, the store no longer matches the staged cluster. Only opening the directory again can discard that
+                // cluster, so the last arm returns. That would not help if the cluster `was_proposed`: it may have been chosen, so opening
+                // the directory keeps it.
                 (_, Some(_)) if was_proposed => self.report_doubt(
                     "it has proposed to restore a state that is no longer the store's latest. If no cluster runs, stop the listed nodes, \
                      move their data directories away, and start them",

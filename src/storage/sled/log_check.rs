@@ -236,9 +236,9 @@ pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: 
     let segments = segments_by_position(&file, segment_bytes).map_err(read_error)?;
     let Some((&newest, _)) = segments.last_key_value() else { return Ok(false) };
 
-    // If `position` is at the start of a segment, or its segment is missing, there are no messages to compare it with. It is then ruled out
-    // only if it lies beyond the end of the newest segment: a full segment ends where the next one starts, and a missing older segment has
-    // been reused.
+    // There are no messages to compare `position` with if it is on a segment boundary, or if its segment is missing. The log may well have
+    // ended there: it ends on a boundary when a segment is full, and an old segment is missing once sled has reused it. So rule out only a
+    // position beyond the end of the newest segment.
     let within = position.rem_euclid(segment_bytes as i64);
     let start = position - within;
     let Some(&offset) = segments.get(&start).filter(|_| within > 0) else {
@@ -252,8 +252,8 @@ pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: 
     while at < within as usize {
         match parse_message(bytes, at, segment_number(start, segment_bytes)) {
             Some(message) if message.is_intact => at = message.end,
-            // The intact messages end before `position`. That rules it out only if the newest segment has no further message. A wrong
-            // checksum proves nothing, and an older segment may be partly reused.
+            // The walk cannot reach `position`. That rules it out only if the log ends here: this is the newest segment, and no message
+            // follows, not even one with a wrong checksum. An older segment proves nothing, because it may be partly reused.
             damaged => return Ok(damaged.is_none() && start == newest),
         }
     }
