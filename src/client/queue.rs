@@ -66,9 +66,9 @@ pub(super) struct SessionQueue {
     prefix: Bytes,
     /// The session's key.
     key: Bytes,
-    /// Used only with a foreign lease. A key is *granted* when a call of the [services] returns it as the holder. This is the mod revision
-    /// of the session's existing key if this member has granted the key at that revision, and otherwise 0. [`put_key`](Self::put_key)
-    /// rewrites an existing key that has any other mod revision.
+    /// Used only with a foreign lease: the mod revision at which [`put_key`](Self::put_key) need not rewrite the session's existing key, or
+    /// 0 if there is none. It is set if this member's [services] have already *granted* the key at its current mod revision, that is, told
+    /// a caller that it holds the lock.
     granted: i64,
 }
 
@@ -175,9 +175,9 @@ impl SessionQueue {
         // If the key is missing: put it, and read the head of the queue. Otherwise: read the key, and the head.
         let mut txn = TxnRequest::new().when(Compare::create_revision_is(key.clone(), 0)).then(put.clone());
         if session.is_foreign() {
-            // An earlier, cancelled call with this lease may still delete the key, on the condition that the key's mod revision is
-            // unchanged. So a nested Txn first rewrites an existing key with its own value, which changes the mod revision. The rewrite is
-            // skipped at the mod revision `granted`, for which no deletion is pending.
+            // Protect an existing key from an earlier, cancelled call with this lease, which may still be trying to delete it. That
+            // deletion requires an unchanged mod revision, so rewriting the key with its own value defeats it. The rewrite is not needed at
+            // the mod revision `granted`, because no deletion is pending for a key that was granted.
             let is_granted = Compare::mod_revision_is(key.clone(), granted);
             let rewrite = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
             txn = txn.otherwise(TxnRequest::new().when(is_granted).otherwise(rewrite));

@@ -285,10 +285,11 @@ impl<M: Machine> Lifecycle<'_, M> {
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // `is_copy` below detects a directory that was copied from another deployment: none of its stored peer URLs is in the settings. A
-        // backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet (`is_unconfirmed`), must
-        // count as a copy too: it is a one-member cluster at the default peer URL, which the listed members could never join. Such a
-        // directory has no stored peers to compare, so pass the default URL as if it were a peer's.
+        // Keep a backup that was restored without `initial-cluster` (no `restored_urls`) from making its first start here. It is a
+        // one-member cluster at the default peer URL, which the listed members could never join.
+        //
+        // `is_copy` below stops a directory whose peer URLs are all unknown to the settings, but only if the directory has stored peers.
+        // This one has none, so supply the default URL as a peer.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));

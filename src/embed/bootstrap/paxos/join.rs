@@ -147,8 +147,8 @@ impl PaxosNode {
     pub(super) fn discovered_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
         // A node that already has a cluster only updates its view, or reports that the response names another cluster.
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
-        // Ignore the cluster if this node is restricted to another one, or if the cluster is read-only because it has discovered an older
-        // one.
+        // Ignore the cluster if this node may join only a different one. Also ignore a cluster that has become read-only after meeting an
+        // older cluster: this node waits for the older one instead.
         if !self.may_join(known.decision.cluster) {
             return Vec::new();
         }
