@@ -331,9 +331,10 @@ impl Backups {
     /// # Errors
     /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub(crate) fn of_node(client: Client, mut config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
-        // `node.leads` is `Some` on every server, whether or not it leads, and `None` on a client node, which runs no schedule. With
-        // continuous backups, only the leader reports an overdue backup. Without them every node lists the store, and the `Expectation`
-        // decides which missing backups this node reports.
+        // `node.leads` tells a server (`Some`, even if it does not lead) from a client node (`None`), which runs no schedule.
+        //
+        // The `Expectation` decides which missing backups this node reports as overdue. Continuous backups need none, because only the
+        // leader reports those.
         let is_only_server = node.leads.is_some() && client.last_members().len() == 1;
         let expectation = config.continuous.is_none().then(|| Expectation::new(&config, counters.clone(), is_only_server));
         let expectation = expectation.transpose()?.map(Arc::new);

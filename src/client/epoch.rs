@@ -12,7 +12,7 @@
 //! | a login | its token has a lower log index than the previous one | is repeated |
 //! | a mirror | any proof that its reads and watches find | lists its keys again |
 //!
-//! These signs are exceptions. They are no proof, because a healthy etcd gives them too:
+//! The following signs look like a replacement, but are no proof, because a healthy etcd gives them too:
 //!
 //! | sign | harmless cause |
 //! |---|---|

@@ -5,9 +5,9 @@
 //!                                                                   └──> saver ──> a file, loaded at the next start
 //! ```
 //!
-//! The *follower* is the task that updates the mirror. Reads go to the mirror's *source*, which is normally a *copy*: a `Replica` of the
-//! keys in memory. While the client uses a member in this process, the source is that member's store instead. When that member stops, its
-//! keys are copied, and reads switch to the copy: this is the [handover]. On its own, *the store* means the cluster.
+//! *The store* is the cluster whose keys are mirrored, and the *follower* is the task that updates the mirror. Reads go to the mirror's
+//! *source*, which is normally a *copy*: a `Replica` of the keys in memory. While the client uses a member in this process, reads go to
+//! that member's own `Store` instead. When that member stops, its keys are copied, and reads switch to the copy: this is the [handover].
 //!
 //! The mirror is *confirmed* as of some time once it is known to contain every write that was acknowledged before that time. Its *public*
 //! revision is the newest one that a proxy may [show to any caller](access), even one that has not logged in.

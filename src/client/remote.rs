@@ -312,8 +312,9 @@ impl RemoteBackend {
         let mut last_error = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            // The outer result is that of the timeout, and the inner one that of connecting. The `?` after `attempt` returns a final error,
-            // so its `Err` arm gets only errors that allow a retry. An arm that yields `err` leads to the pause below.
+            // Connect, and make one attempt. A response or a final error returns from this function. An error that calls for a pause before
+            // the next attempt becomes `err`. The outer result in the patterns is that of the timeout, and the inner one that of
+            // connecting.
             let err = match self.timers.timeout(Some(left), self.connection()).await {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
@@ -501,11 +502,10 @@ impl RemoteBackend {
         let highest = self.revision();
         let mut response = self.call(kind, request.clone(), send).await?;
 
-        // A header with a lower revision than an earlier one would look like a restore. But etcd's leasing proxy also sends such a header
-        // when it answers the read of a single key from its cache. That proxy never caches a read with a `range_end`, so repeat the read
-        // with a range that holds only this key.
+        // If the read of a single key reports a lower revision than `highest` or the baseline, check it before taking it for a restore:
+        // etcd's leasing proxy may have answered from its cache. That proxy never caches a read with a `range_end`, so repeat the read as a
+        // range that holds only this key.
         let header = response.header.unwrap_or_default();
-        // The header is compared with both earlier revisions: `highest`, and that of the baseline (`is_ahead_of`).
         if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {
             response = self.call(kind, RangeRequest { range_end: key_after(&request.key), ..request }, send).await?;
         }

@@ -5,9 +5,9 @@
 //! compares summaries of their logs, and yields a verdict. A server's *arbiter* applies the rule, and stores the verdicts. The verdict
 //! `Apart` means that neither cluster affects the other, and `Join` that this node gives up its cluster for the other.
 //!
-//! After the verdict `Apart`, this cluster still becomes read-only if it has started empty, and the other is older and has the same `JOIN`
-//! list. If the older cluster has a quorum, that lasts until an operator resumes the writes. If not, the block is only a *claim*, which
-//! expires when the older cluster's servers fall silent.
+//! A cluster that has started empty may have been created by mistake. So it becomes read-only if it meets an older cluster with the same
+//! `JOIN` list, even though the verdict is `Apart`. If the older cluster has a quorum, writes stay blocked until an operator resumes them.
+//! Without a quorum, the older cluster only has a *claim*, which blocks writes until its servers fall silent.
 //!
 //! A *report* is a node's description of itself. A `member` id of 0 in it means that the sender is a client.
 
@@ -46,9 +46,9 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     let (verdict, leaves) = match node.recovery.arbiter() {
         Some(arbiter) => {
             let verdict = arbiter.meet(theirs, are_listed).await;
-            // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. The server then leaves, as
-            // for `Join`, unless it was restored by hand and that restore is already recorded as abandoned. `must_leave` is false in that
-            // case.
+            // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. Like `Join`, it makes the
+            // server leave. `must_leave` rules out a server that has already abandoned a manual restore: it may be a spare machine for
+            // trial restores, and must not join the running cluster.
             (verdict, matches!(verdict, Verdict::Join(_) | Verdict::Abandon) && arbiter.must_leave())
         }
         None => {

@@ -7,8 +7,8 @@
 //! events themselves, cannot be held in memory, the batch is *large*: each stream then reads the events from the history while it sends
 //! them.
 //!
-//! An `Allowance` limits the work of one call. Once it is used up, the call fails, and is repeated in a *turn*: with one of the few permits
-//! for long reads. A `Charge`, in contrast, accounts for memory in a pool.
+//! Reading the previous pairs is limited by an `Allowance`, a budget of work. A call that uses it up fails, and is repeated once it gets a
+//! *turn*: one of the few permits that all long reads share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -174,8 +174,8 @@ impl Batch {
             return Ok(());
         }
 
-        // The work below would have to start over after an interruption. So if this call has a turn, remove the allowance's limit. Without
-        // a turn, a call that reaches the limit fails, and is repeated in a turn.
+        // The work below cannot resume after an interruption, so a call that has a turn runs it to the end, without a limit. A call without
+        // a turn keeps its limit, and is repeated in a turn if it reaches that limit.
         allowance.lift_in_turn();
         let bytes = self.measure(store, allowance)?;
         // Only a published batch has a charge, and so a memory pool that can be full. A small encoding is built even if the pool is full.

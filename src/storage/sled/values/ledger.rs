@@ -187,8 +187,9 @@ impl Ledger {
         }
         let Victim { file, keys } = self.victim.as_mut()?;
 
-        // Take values from the end of the victim, and skip keys that have been deleted or moved since it was chosen. Only such keys are
-        // popped. The keys that this step moves stay in the list, so that a failed step is planned again.
+        // Take values from the end of the victim. `keys` is out of date wherever a value has been deleted or moved since the victim was
+        // chosen, so drop such keys from the end, and skip them elsewhere. The keys of this step stay in the list until they have really
+        // moved, so that a failed step is planned again.
         let current = |key: &[u8]| self.pointers.get(key).copied().filter(|pointer| pointer.file == *file);
         while keys.pop_if(|key| current(key).is_none()).is_some() {}
         let mut values = keys.iter().rev().filter_map(|key| Some((key.clone(), current(key)?)));
