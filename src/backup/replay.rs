@@ -137,9 +137,9 @@ impl RestorePlan {
         let base = match named {
             Some(base) if base.state_ms < unix_ms(time) => base,
             Some(base) => return Err(Error::Config(format!("{} is later than --to-time; name its store instead", base.path.display()))),
-            // Choose the last backup before the time, ignoring copies of the cluster that have run only on other machines. The chosen
-            // backup may still be of a copy, and it is unknown whether that copy was a trial or a real restore. `refuse_copy` then leaves
-            // the choice to the operator.
+            // Choose the last backup before the time. The store may also have backups of copies of this cluster. A copy that has run only
+            // on unrelated machines (a *bystander*) is ignored. A copy that has run on one of the original's machines, but not at
+            // `own_urls`, may be a trial or a real restore, so `refuse_copy` leaves that choice to the operator.
             None => choice::before_time(&choice::without_bystanders(catalog.clone(), own_urls), time, store.keys().encrypts())
                 .and_then(|base| choice::refuse_copy(&base, &catalog, own_urls).map(|()| base))
                 .map_err(|refusal| Error::Config(refusal.explain(&*store).replace("--latest", "--to-time TIME")))?,

@@ -77,9 +77,9 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
-            // `keeps_order` holds for a route over a peer stream, which delivers several requests in order. Only there may `coalesce` delay
-            // the empty appends that merely announce a commit. A follower with streams also learns of commits from the replies to its
-            // forwarded requests, so the delay is harmless. A follower of a release without streams depends on those appends.
+            // `coalesce` delays the empty appends that merely announce a commit. That is harmless over a peer stream, because the follower
+            // also learns of commits from the replies to its forwarded requests. A follower of a release without streams depends on those
+            // appends, so they are not delayed. `keeps_order` holds only for a peer stream.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
@@ -192,12 +192,12 @@ impl MemberClient {
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // An error here is a conflict: the member lacks the entry `previous`, which is then `Some`. If the member has acknowledged that
-            // entry or a later one (`acked`), it has lost entries, for example because its disk was rolled back. It must learn of the loss,
-            // so that it does not vote for a candidate that lacks those entries.
+            // Tell the member if it has lost entries, for example because its disk was rolled back, so that it does not vote for a
+            // candidate that lacks them. An error in `result` is a conflict: the member lacks the entry `previous`. That proves a loss if
+            // the last entry that the member has acknowledged, `acked`, is `previous` or a later one.
             //
-            // The member learns of it only from a heartbeat whose `previous` is `acked`. So the loss is still unreported unless this
-            // request was such a heartbeat.
+            // The member records a loss only when a heartbeat conflicts, and only up to that heartbeat's `previous`. So it already knows
+            // the whole loss only if this request was a heartbeat that named `acked`.
             let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)

@@ -346,8 +346,8 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
             None if !reply.members.is_empty() => return Err(removed(ours.member_id)),
-            // Adopt the scheme of this reply, unless a member with a leader (`newest`) has settled the scheme already. A member without a
-            // leader may have been started by the first release and never have had a quorum.
+            // The members may disagree on the scheme: one that the first release has started may never have found a quorum. So the first
+            // reply from a member with a leader (`newest`) decides. Without such a reply, the last one does.
             _ if !has_leader => {
                 identity = ours;
                 has_leader = reply.newest;

@@ -65,8 +65,8 @@ impl Sled {
         let bytes = entries.bytes();
         let changes = sled_batch(&entries.puts, &entries.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // Sync sled again, as `prepare` did before the batch. A read in sled may merge a page, and write it into space that this batch has
-        // freed. Without the sync, a power cut could leave that space overwritten and the batch missing.
+        // Sync the batch at once. sled writes pages even during reads, and may put them into the space that this batch has freed. A power
+        // cut could otherwise lose both the batch and the data that it has replaced.
         self.read().live()?.recycling_barrier()?;
         {
             let mut ledger = self.values.ledger();

@@ -83,9 +83,8 @@ impl PaxosNode {
         self.clusters.is_empty() && !self.is_forbidden()
     }
 
-    /// Whether this node can propose a cluster with itself as the only server. It must have found its own entry, and be eligible. It also
-    /// must not be listed twice. `is_twice` checks that only for a fixed list, and is false for an *open* list, whose entries are changing
-    /// DNS records.
+    /// Whether this node can propose a cluster with itself as the only server. It must have found its own entry, be eligible, and not be
+    /// barred from proposing because two entries point to it (`is_twice`).
     pub(crate) fn may_be_sole_founder(&self) -> bool {
         self.own.is_some_and(|own| self.is_eligible(own)) && !self.is_twice()
     }
@@ -115,7 +114,7 @@ impl PaxosNode {
             }
     }
 
-    /// Whether this node may join a cluster: the node is not restricted to another cluster, and this one is not known to be read-only.
+    /// Whether this node may join `cluster`. It may not if it is restricted to another cluster, or knows that `cluster` is read-only.
     pub(super) fn may_join(&self, cluster: u128) -> bool {
         self.policy.only.is_none_or(|only| only == cluster) && !self.policy.read_only.values().any(|other| *other == cluster)
     }
