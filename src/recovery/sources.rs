@@ -137,9 +137,9 @@ impl Sources {
         let is_foreign = if has_self_restored(other, own) {
             !self.is_in_store(other.cluster_id).await
         } else {
-            // If this cluster made the claim, only the other cluster can check it against its store. If the other cluster accepts the
-            // claim, it either joins this cluster, or finds that they have diverged and lists this cluster as a *rival*. It has not joined,
-            // so the two count as strangers unless that list names this cluster.
+            // This cluster may be the claimant. Only the other cluster can check the claim against the original store, so go by its
+            // reaction. Had it accepted the claim, it would either have joined this cluster, or have listed it as a *rival* because the two
+            // have diverged. It has not joined, so the two are strangers unless it lists this cluster as a rival.
             has_self_restored(own, other) && other.rivals.iter().all(|rival| rival.cluster_id() != own.cluster_id)
         };
 

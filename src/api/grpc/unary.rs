@@ -108,8 +108,8 @@ pub(super) fn box_response<Resp: IntoEncoded, E: Into<Failure>>(outcome: Result<
 
 /// Serves a unary call.
 pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallStats>, handler: Arc<UnaryHandler>) -> CallFuture {
-    // Keep this future small, because the allocator's fast bins serve only sizes up to 1 kB. Rare paths are therefore boxed separately. The
-    // arguments are used where they were captured, because a value that is moved again takes space in the future twice.
+    // Keep this future small, because the allocator's fast bins serve only sizes up to 1 kB. So box the rare paths separately, and do not
+    // move the captured arguments into local variables: the future would then need room for both copies.
     Box::pin(async move {
         let outcome = call.handle(&in_flight, &handler).await;
         // Report the call if it was slow, or if `quorate top` is taking a sample.

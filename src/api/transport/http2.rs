@@ -467,8 +467,8 @@ impl Http2Connection {
             respond.send_reset(Reason::REFUSED_STREAM);
             return done();
         };
-        // Headers are not charged as long as this client has sent only small ones. After that, headers of up to `SMALL_HEADERS_MAX` are
-        // charged like a message. Larger headers have a limit of their own.
+        // A client is not charged for headers until it has sent some of more than 1 KiB. From then on, all its headers are charged: like a
+        // message if they fit in `SMALL_HEADERS_MAX`, and otherwise to the separate limit for headers.
         if !self.has_large_headers {
             return self.serve(request, respond, open);
         }

@@ -47,8 +47,8 @@ impl Record {
         issued.filter(move |(id, entry)| !entry.is_revoked && !self.removed_nodes.contains_key(*id) && entry.generation >= oldest)
     }
 
-    /// A warning about credentials that expire soon or have recently expired. Temporary and renewed credentials are skipped. If several
-    /// credentials remain, the warning names those that expire first. `now` is on the same clock as `authority_time` above.
+    /// A warning about credentials that expire soon or have recently expired, unless they are temporary or were renewed. Of several, it
+    /// names those that expire first. `now` must come from the clock by which the nodes activate and retire CAs.
     pub(super) fn credentials_warning(&self, now: SystemTime) -> Option<String> {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
@@ -61,8 +61,9 @@ impl Record {
             let [valid_from, valid_until, last_created] =
                 [entry.created_ms, entry.expires_ms, last_created_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
             let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
-            // Skip `entry` if it was renewed: if other credentials with the same name expire last. Unnamed credentials may belong to
-            // unrelated users, so they count as a renewal only if they were issued when `entry` was already due for one.
+            // Renewed credentials need no warning. `entry` counts as renewed if other credentials of the same name outlast it. An empty
+            // name is weak evidence, because unrelated users share it. In that case the others must also have been issued after `entry`
+            // became due for renewal.
             if last_id != *id && (!entry.name.is_empty() || expiry.needs_renewal(last_created)) {
                 return None;
             }

@@ -28,10 +28,10 @@
 //! write fails nevertheless, its changes stay in memory. Space is still reclaimed, and every [`FULL_RETRY`] the storage is reopened and the
 //! write is retried.
 //!
-//! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because a record that is marked dead while it is
-//! only in memory need never be written. But compaction cannot shrink the batch of changes whose write has failed. A part of that batch
-//! may already be in the storage, so it has to be repeated unchanged. A compaction's marks are written after it. So a compaction that finds
-//! dead records completes only when both that batch and the new marks fit on the disk.
+//! While writes fail, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records. That saves space, because a record that
+//! dies in memory need never be written. The records of the failed batch are the exception: a part of that batch may already be in the
+//! storage, so it must be repeated unchanged, before any new marks. A compaction that finds dead records therefore completes only once the
+//! disk has room for both that batch and the compaction's marks.
 //!
 //! # When the storage is damaged
 //! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
@@ -411,8 +411,9 @@ impl Worker {
         let is_full = self.hit_full_disk || space.is_low || room < room_min;
         self.set_full(is_full, &"only reserved space is left");
 
-        // A client write that takes the appended bytes to `appended_max` sets `is_room_used_up`, which holds until the next measurement
-        // here. Allow only half of the room for new records, because the log may be on the same disk, and grows by as much as the state.
+        // Clients could fill the disk before the next measurement, so give them a limit. Once the appended bytes reach `appended_max`, a
+        // write sets `is_room_used_up`, and the disk counts as full until it is measured again. The limit allows only half of the room,
+        // because the log may be on the same disk, and grows by as much as the state.
         self.shared.appended_max.store(history.appended_bytes().saturating_add(room / 2), Ordering::Relaxed);
         self.shared.is_room_used_up.store(false, Ordering::Relaxed);
         is_full
