@@ -54,10 +54,10 @@
 //! A step also spends time on each of its watches. With more than 512 watches, as when a proxy resumes, the step's limits therefore grow in
 //! proportion. One step serves at most 2048 watches; any others are served by later steps, in rotation.
 //!
-//! A step with more than 512 watches takes so long that, under steady writes, a new commit would always arrive before its result, and the
-//! watches would never become synced. So when only the commits since the previous step are left to read, such a step runs directly on the
-//! thread that polls the session, which avoids the wait for another thread. The step still runs on another thread if it would read a *long
-//! write*, a request that may have changed very many keys.
+//! A step syncs its watches only if nothing new was published while it ran. With more than 512 watches and steady writes, a step on
+//! another thread always returns too late for that. So once only the commits since the previous step are left, such a step runs directly on
+//! the thread that polls the session. That is cheap, because those records are few and in memory. If the commits include a *long write*,
+//! which may have changed very many keys, the step runs on another thread as usual.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Each watch has a serial

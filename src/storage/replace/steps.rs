@@ -14,8 +14,9 @@
 //!   or already in place.
 //!
 //! # Caveats
-//! - `finish_interrupted` notices old parts only if one of them has the name of a staged part. So if the directory held only optional parts
-//!   with other names, and the crash came before the first rename, those parts stay: they look like new parts that have already arrived.
+//! - After a crash, old parts can be mistaken for new ones that have already arrived. `finish_interrupted` takes the parts in the directory
+//!   for old only if one of them has the name of a staged part. So if the old content had only optional parts, none of which the new
+//!   content has, a crash before the first rename leaves them in place.
 
 use std::fs;
 use std::io;

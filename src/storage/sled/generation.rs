@@ -45,8 +45,8 @@
 //!   the end of the log and overwrites what follows. In a test without precautions, 818 of 891 random flips in a 3.5 MB log made the start
 //!   fail, and each failed start destroyed the data after the flipped byte. The log is therefore [checked](super::log_check) first, and if
 //!   it is suspect, a [copy of the directory](RetainedCopy) is retained. The caller's own checksums then show whether the state is intact,
-//!   and the copy replaces a state that is not. In a log too large to be copied as a precaution, damage to the very last message is not
-//!   treated as suspect.
+//!   and the copy replaces a state that is not. Damage to the log's very last message looks like the normal end of the log. A small log
+//!   with such an end is copied as a precaution, but a large one is not.
 //! - sled's batches take a process-wide lock, so batches of several servers in one process are serialized.
 
 use std::fs::{self, File};
@@ -163,8 +163,8 @@ impl Generation {
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync, thread)?;
-            // The calls below wait for sled's I/O threads, and would hang if sled had failed to start any. Flush first: a flush runs on the
-            // watched thread, whose caller notices if sled has no thread, and makes sled start one.
+            // Flush first, to make sure that sled has an I/O thread. It may have failed to start any, and the calls below would then hang.
+            // A flush is safe, because `WatchedThread` notices the missing thread, and makes sled start one.
             generation.flush()?;
             let handle = generation.handle()?;
             guarded(&path, "create", || handle.trimmer.fill())?;
