@@ -154,8 +154,8 @@ impl Arbiter {
         state
     }
 
-    /// For an embedded node: declares that its cluster replaces only `clusters`, and any clusters that a recovery has decided to replace.
-    /// Earlier releases kept these ids only in the node's file `cluster-record`, so the forks in the log summary are corrected with them.
+    /// For an embedded node: sets the ids of the clusters that its cluster replaces, from the node's file `cluster-record`. Earlier
+    /// releases stored these ids only there, so the claims in the log summary may be wrong, and are corrected with this list.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
         self.state().verdicts.adopted = Some(clusters);
     }
@@ -169,8 +169,8 @@ impl Arbiter {
         state.verdicts.index_at_start.get_or_insert(member.wal().log_state().last.map_or(0, |last| last.index));
         drop(state);
 
-        // No check has run, but this call also tells the member that it has an arbiter. Until then, the member's requests for a check of
-        // the backup store are ignored.
+        // Tell the member that it now has an arbiter, so that it stops ignoring requests for a check of the backup store. Marking the check
+        // as complete has that effect.
         member.controls().complete_store_check();
         self.apply();
     }

@@ -103,10 +103,9 @@ impl Survey<'_> {
     /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // A special case: the operator keeps data that a server set aside on joining a successor cluster. `is_reported` means that the
-        // successor's health warns of lacking this data's last writes. The rebuilt cluster will have those writes, but the set-aside
-        // directory remains, and the warning ends only once the fork from its timeline has `Consent::All`. So the kept data itself counts
-        // as given up.
+        // The kept data itself counts as given up in one case. A server has set it aside on joining a successor, which warns that it lacks
+        // the data's last writes (`is_reported`). The set-aside directory remains after the rebuild, and keeps that warning alive until a
+        // fork from its timeline has `Consent::All`. That consent loses nothing, because the rebuilt cluster has those writes.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
@@ -117,8 +116,8 @@ impl Survey<'_> {
         self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
     }
 
-    /// Adds a fork for `claim` to `decided`, unless one is there already, or the kept side has one and no node of the claimed cluster has
-    /// answered. Forks match by cluster and timeline; a claim on [`ANY_TIMELINE`] matches any fork from its cluster.
+    /// Makes sure that the kept side claims the timeline that `claim` names, by adding a fork to `decided` if one is needed. Forks match by
+    /// cluster and timeline; a claim on [`ANY_TIMELINE`] matches any fork from its cluster.
     fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
         let Fork { cluster_id, timeline, revision, .. } = *claim;
         let is_in =

@@ -72,8 +72,10 @@ impl Engine {
         };
 
         // `start` is the first revision that the watch needs, including its replay. It is 0 for a new watch of *current changes*, which
-        // starts after the server's current revision. `is_from_now` means that `start` was in the future, so the request asked for current
-        // changes instead.
+        // starts after the server's current revision.
+        //
+        // A watch that starts in the future stops all progress responses on its stream. The engine therefore creates it again as a watch of
+        // current changes (`is_from_now`), and drops the events before `start`.
         if is_from_now && header.revision >= start {
             // The store has reached `start` in the meantime, so this watch of current changes would skip events. Create it once more.
             watch.state = State::Waiting;
@@ -81,8 +83,7 @@ impl Engine {
             stream.unsent.push_back((id, StartAt::Cursor));
             return Reaction::Continue;
         }
-        // While a watch starts in the future, the server sends no progress responses on its stream. So the watch is listed in `future`, to
-        // be replaced by a watch of current changes before the next progress request.
+        // This watch starts in the future. List it in `future`, so that it is created again before the next progress request.
         if !is_from_now && start > header.revision {
             stream.future.insert(id);
         }
@@ -229,9 +230,8 @@ impl Engine {
 
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
-                // `listed` is the revision of the listing that the watch continues from. A listing shows no deletions, so the first replay
-                // may have unknown events up to that revision. That replay is over now, so an unknown event in a later one reveals a
-                // restore.
+                // A watch that continues from a listing tolerates unknown events in its first replay, up to the listing's revision
+                // (`listed`), because a listing shows no deletions. New events mean that this replay is over, so end the tolerance.
                 watch.cursor.seen.listed = 0;
                 watch.push(Ok(message));
                 self.unread.add(watch.inbox.bytes() - unread);
