@@ -94,7 +94,7 @@ impl Rebuilder {
     /// this node's server.
     ///
     /// # Errors
-    /// `Busy` if the last survey had no such source, or if the source's cluster has a quorum again.
+    /// `Ineligible` if the last survey had no such source, or if the source's cluster has a quorum again.
     pub fn accept(&self, source: &str, resolution: Resolution, own: &ServerProfile) -> Result<()> {
         let mut state = lock(&self.state);
         if state.is_rebuilding {

@@ -190,8 +190,8 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
 }
 
 /// Re-enables writes, which a cluster refuses once it finds an older cluster with the same `JOIN`. To do so, it marks all known older
-/// clusters as *dismissed* in the record. They come from two lists: the record has the older clusters with a quorum, and this node keeps
-/// its own list of those without one, the *claimants*.
+/// clusters as *dismissed* in the record. The shared record lists the older clusters that have a quorum. Those without a quorum, the
+/// *claimants*, are listed only in this node's own record file.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
     let claimants = node.record.claimants();
     let dismiss = |record: &mut Record| {
