@@ -171,7 +171,7 @@ impl MembershipView {
                 if self.members.get(id).is_some_and(|member| member.voter) {
                     return Err(ApplyError::MemberNotLearner.into());
                 }
-                // A learner that was added as a server of the embedded mode (`enlisted` is not 0) is promoted only together with its group.
+                // Servers that `Change::Enlist` has added together share a nonzero `enlisted`, so only `promotion` promotes them.
                 // Unlike in etcd, a learner that is down is never ready, however much of the log it has: promoting it would reduce fault
                 // tolerance.
                 if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {

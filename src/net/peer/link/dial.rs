@@ -221,7 +221,8 @@ impl Link {
             self.local.spawn(async move {
                 let hello = link.local.hello(link.id, lane);
                 if unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), SILENCE).await.is_err() {
-                    // Only this clone has seen the failure, so store it as the lane's channel. If it has closed, this also triggers a dial.
+                    // A clone of a channel has its own state, so the lane's channel may still look open. Replace it with this clone. If the
+                    // failure has closed the clone, that triggers a new dial.
                     link.keep_channel(lane, &channel);
                 }
             });
