@@ -46,7 +46,7 @@
 //! # Caveats
 //! - The response to a write is counted only once the write is applied. Reads, and writes with a large result,
 //!   [wait](crate::budget::memory) for their memory beforehand.
-//! - A payload of a few KiB is counted only if the socket is already full. So each stream may hold one uncounted payload.
+//! - A response of a few KiB is counted only if the socket is already full. So each stream may hold one such response uncounted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
 
@@ -469,7 +469,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
     }
 }
 
-/// Serves one connection, from its first byte. `is_health_only` marks a probe connection.
+/// Serves one connection, from its first byte.
 async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     if usage.is_health_only() {
         // Boxed, so that the probe's future does not enlarge the future of every connection.

@@ -225,7 +225,7 @@ static CHECK_FLAGS: &[Flag<CheckFlags>] = &[
 #[rustfmt::skip]
 static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of the new member. With --node the default is KV_DATA_DIR.", data_dir = path),
-    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a directory or URL with backups, or the one of them to start from. Restore the latest state, with the shipped log, unless the timelines leave it in doubt.", options.latest = boolean),
+    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a backup store (a directory or URL), or the backup in it to start from. Restore the latest state, with the shipped log, unless the timelines leave it in doubt.", options.latest = boolean),
     set!("Flags", "to-revision", ValueKind::Number, "", "For restore: as --latest, but restore the state right after this revision was written.", options.to_revision = revision),
     set!("Flags", "to-time", ValueKind::Text, "", "For restore: as --latest, but restore the last state that is known to precede this time, such as 2026-11-23T14:30:00Z.", options.to_time = time),
     set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", options.key_file = path),
@@ -236,7 +236,7 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "bump-revision", ValueKind::Number, "1000000000", "How much to increase the revision by, so that no revision that clients have seen is reused for other data.", options.bump_revision = uint),
     set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that existing watches are cancelled. False with --bump-revision 0.", mark_compacted = some_boolean),
     set!("Flags", "node", ValueKind::Bool, "false", "Restore a node of a cluster in embedded mode.", node = boolean),
-    set!("Flags", "rejoin", ValueKind::Bool, "false", "Take the place of the lost cluster: its nodes or `auto` members set their data aside and join. Without it the result is a copy, except over a member's directory with its own list.", options.rejoin = boolean),
+    set!("Flags", "rejoin", ValueKind::Bool, "false", "Take the place of the lost cluster: its nodes or `auto` members set their data aside and join. Without it the result is a copy, unless you restore over a member's directory and keep its place in --initial-cluster.", options.rejoin = boolean),
     set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Accept an etcd database whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
     set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: etcd's --wal-dir, if it was set.", options.etcd_wal_dir = path),

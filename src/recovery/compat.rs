@@ -18,8 +18,8 @@ impl LogSummary {
     /// field `adopts` of its file `cluster-record`.
     ///
     /// Adds a claim for each adopted cluster without a fork, because releases up to 0.1.3 restored without a timeline. Withdraws claims on
-    /// clusters that are neither adopted nor decided on by a recovery, because releases 0.1.4 and 0.1.5 recorded a restore's `--rejoin`
-    /// only in `adopts`.
+    /// clusters that are neither adopted nor decided on by a recovery, because the forks of releases 0.1.4 and 0.1.5 all look like
+    /// claims. Those releases recorded only in `adopts` whether a restore had `--rejoin`.
     pub(super) fn apply_adopted(&mut self, adopted: &[u64]) {
         for &id in adopted {
             if self.forks.iter().all(|fork| fork.cluster_id != id) {
@@ -47,7 +47,8 @@ impl LogSummary {
 
 impl ServerProfile {
     /// A stand-in profile for a server that sends none, and whose cluster has served. Such a server joins a successor regardless of its own
-    /// writes. The profile therefore claims a last write at entry 0, which every successor contains, so that the rule finds no loss.
+    /// writes. The profile therefore has its last write at entry 0, which every successor contains. The
+    /// [recovery rule](super::rule) then finds no loss.
     pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> ServerProfile {
         // The real end is unknown. This placeholder makes `has_served` true.
         let end = Some(LogEnd { term: 0, index: u64::MAX });

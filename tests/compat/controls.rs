@@ -1,4 +1,4 @@
-//! Each control of the test server shows clients what the real event shows them at etcd.
+//! Compares the test server's controls with the real events at etcd, as clients see them.
 
 use std::time::Duration;
 

@@ -173,7 +173,7 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
         // A snapshot in etcd's format does not name its cluster; the id is then 0.
         let cluster = if restored.from_cluster_id == 0 { String::new() } else { format!(" of cluster {:x}", restored.from_cluster_id) };
         if restored.is_successor {
-            text += "the new cluster claims the place of the old one: nodes and `auto` members of that set their data aside, and join it\n";
+            text += "the new cluster claims the place of the old one, whose nodes and `auto` members set their data aside and join\n";
         } else if restored.from_cluster_id != 0 {
             text += "the new cluster is a copy, which no server of the old one joins; to replace the old cluster, restore with --rejoin\n";
         }

@@ -57,8 +57,8 @@ fn describe(err: Error) -> String {
 }
 
 impl ServerCluster<'_> {
-    /// Returns the desired and the observed state of the cluster. On the leader, this also keeps the stored *target*, the number of servers
-    /// to keep, up to date.
+    /// Returns the desired and the observed state of the cluster. On the leader, this also keeps the stored *target* up to
+    /// date: the number of servers that an operator has grown or shrunk the cluster to. It overrides the number from `KV_SERVERS`.
     pub(super) async fn observe(&self) -> (Desired, Observed) {
         let member = self.server.member();
         // `as_of` is the log index of this membership.
@@ -134,8 +134,7 @@ impl ServerCluster<'_> {
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
         let stored = self.node.record.server_target();
-        // There is a new target only if the voters have just reached the desired number, or have grown beyond it. All servers compute the
-        // new target, but only the leader stores it.
+        // A completed change of the voters may replace the stored target. All servers compute that, but only the leader stores it.
         let changed = setting.after_change(stored, auto, founders, voters, as_of);
         if leading.is_some() {
             self.node.merge_server_target(changed).await;
