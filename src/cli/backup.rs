@@ -168,7 +168,7 @@ the cluster: without the key, the backups cannot be restored. Requires the cargo
 const RESTORE_DESCRIPTION: &str =
     "Restore a backup as a member of a new cluster. The data directory, --data-dir DIR, must not be in use; an \
 existing member is moved to DIR/old-<time>. The new cluster gets a new ID. To restore several members, restore the same file on each with \
-the same --initial-cluster. If they need a larger --bump-revision, as after an earlier restore, the error names it.
+the same --initial-cluster. If they need a larger --bump-revision, as after an earlier restore, the error names the value.
 
 With --node, restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, \
 ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Once it serves, start the other nodes with their data moved away, \
@@ -204,7 +204,7 @@ struct RestoreFlags {
 
 #[rustfmt::skip]
 static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
-    set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups of the cluster's timeline; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
+    set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups; 0 keeps all. Older ones are removed once the new one is stored. Backups of other timelines, as from before a restore, stay.", keep = uint),
     set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", key_file = path),
 ];
 
@@ -217,7 +217,7 @@ static LIST_FLAGS: &[Flag<ListFlags>] = &[
 
 #[rustfmt::skip]
 static CHECK_FLAGS: &[Flag<CheckFlags>] = &[
-    set!("Flags", "max-age", ValueKind::Duration, "", "Fail if the store was last up to date longer ago than this, such as 10m. The heartbeat of an idle cluster counts.", max_age = age),
+    set!("Flags", "max-age", ValueKind::Duration, "", "Fail if the backup store is more out of date than this, such as 10m. With continuous backups, an idle cluster keeps it up to date.", max_age = age),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
     set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", key_file = path),
 ];
@@ -225,7 +225,7 @@ static CHECK_FLAGS: &[Flag<CheckFlags>] = &[
 #[rustfmt::skip]
 static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of the new member. With --node the default is KV_DATA_DIR.", data_dir = path),
-    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a backup store (a directory or URL), or the backup in it to start from. Restore the latest state, with the shipped log, unless the timelines leave it in doubt.", options.latest = boolean),
+    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a backup store (a directory or URL), or the backup in it to start from. Restore the latest state, with the log from continuous backups. Fails if that state is ambiguous, as when two clusters share the store.", options.latest = boolean),
     set!("Flags", "to-revision", ValueKind::Number, "", "For restore: as --latest, but restore the state right after this revision was written.", options.to_revision = revision),
     set!("Flags", "to-time", ValueKind::Text, "", "For restore: as --latest, but restore the last state that is known to precede this time, such as 2026-11-23T14:30:00Z.", options.to_time = time),
     set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", options.key_file = path),
@@ -236,7 +236,7 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "bump-revision", ValueKind::Number, "1000000000", "How much to increase the revision by, so that no revision that clients have seen is reused for other data.", options.bump_revision = uint),
     set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that existing watches are cancelled. False with --bump-revision 0.", mark_compacted = some_boolean),
     set!("Flags", "node", ValueKind::Bool, "false", "Restore a node of a cluster in embedded mode.", node = boolean),
-    set!("Flags", "rejoin", ValueKind::Bool, "false", "Take the place of the lost cluster: its nodes or `auto` members set their data aside and join. Without it the result is a copy, unless you restore over a member's directory and keep its place in --initial-cluster.", options.rejoin = boolean),
+    set!("Flags", "rejoin", ValueKind::Bool, "false", "Take the place of the lost cluster: its embedded nodes, or its members with initial-cluster-state=auto, set their data aside and join. Otherwise the result is an independent copy, unless you restore over a member's directory with its old --initial-cluster.", options.rejoin = boolean),
     set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Accept an etcd database whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
     set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: etcd's --wal-dir, if it was set.", options.etcd_wal_dir = path),

@@ -88,7 +88,7 @@ static FLAGS: &[Flag<ClusterFlags>] = &[
 
 #[rustfmt::skip]
 static ACCESS_FLAGS: &[Flag<AccessFlags>] = &[
-    set!(GROUP, "user", ValueKind::Text, "", "The user, as name or name:password. Unlike ETCDCTL_USER, other local users can see it.",
+    set!(GROUP, "user", ValueKind::Text, "", "The user, as name or name:password. Other local users can see this flag, but not ETCDCTL_USER.",
         user = text),
     set!(GROUP, "password", ValueKind::Text, "", "The password of a user that is given by its name alone.", password = text),
     set!(GROUP, "insecure-skip-tls-verify", ValueKind::Bool, "false", "Accept any certificate of an https endpoint.",

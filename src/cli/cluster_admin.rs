@@ -50,11 +50,11 @@ const SHRINK: &str = "Remove the members that are not in initial-cluster, one at
 members must be up. For five minutes, or until this command is run again, only the listed members can join.";
 
 const RECOVER: &str = "Build a new cluster from the surviving member with the newest data, after a majority is lost for good. Members \
-with initial-cluster-state=auto join it, and set their old data aside. If no source has all writes, as after two clusters have \
-diverged, the command shows the sides, and needs --keep.";
+with initial-cluster-state=auto join it, and set their old data aside. If no copy has all writes, as after two clusters have \
+diverged, the command shows each version of the data, called a side; choose one with --keep.";
 
 const NOTES: &str = "The command calls the members' peer ports. It reads the same ETCD_ variables and configuration file as a member. \
-It also asks the members in QUORATE_PREVIOUS_CLUSTER, which may hold the initial-cluster from before a change.";
+If QUORATE_PREVIOUS_CLUSTER is set to an earlier initial-cluster, it calls those members too.";
 
 /// The flags of a member that the commands take too.
 const MEMBER_FLAGS: [&str; 7] =
@@ -85,7 +85,7 @@ pub(super) fn command() -> Command {
     Command::new("cluster")
         .about("Shrink a cluster of standalone members, or recover it from a lost quorum.")
         .subcommand_required(true)
-        .subcommand(subcommand("shrink", SHRINK_FLAGS).about("Remove the members that are not listed.").long_about(SHRINK))
+        .subcommand(subcommand("shrink", SHRINK_FLAGS).about("Remove the members not in initial-cluster.").long_about(SHRINK))
         .subcommand(subcommand("recover", RECOVER_FLAGS).about("Recover from a lost quorum, or from a divergence.").long_about(RECOVER))
 }
 

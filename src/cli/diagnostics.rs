@@ -58,7 +58,7 @@ struct ReportFlags {
 
 #[rustfmt::skip]
 static FLAGS: &[Flag<ReportFlags>] = &[
-    set!("Flags", "depth", ValueKind::Number, "2", "Group keys by this many segments that end in a slash.", depth = depth),
+    set!("Flags", "depth", ValueKind::Number, "2", "Group keys by this many slash-separated path segments.", depth = depth),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
 ];
 

@@ -100,10 +100,10 @@ pub(super) fn command() -> Command {
             command("list", "Show every node: role, zone, address, version, last contact.").arg(json()),
             command(
                 "wait",
-                "Wait until all servers are up and fit, and no change is due. Run it between the steps of a rolling operation.",
+                "Wait until all servers are healthy and no membership change is due. Run it between the steps of a rolling operation.",
             )
             .arg(Arg::new("timeout").long("timeout").value_name("DURATION").default_value("10m").help("Fail after this time.")),
-            command("drain", "Move a server's vote to the best client. The node is not promoted again until it restarts.")
+            command("drain", "Move a server's vote to the best client. The drained node is not promoted again until it restarts.")
                 .arg(named("NAME")),
             command("grow", "Promote clients to servers, so that there are three or five.").arg(client().num_args(1..)),
             command("replace", "Promote a client in the place of a dead server.").args([named("SERVER"), client(), even_alive()]),
@@ -112,22 +112,22 @@ pub(super) fn command() -> Command {
                 operand("DIR", "The directory for the files. The word `list` stands for --list.")
                     .required(false)
                     .required_unless_present("list"),
-                Arg::new("name").long("name").value_name("NAME").help("The name by which they are listed and revoked."),
+                Arg::new("name").long("name").value_name("NAME").help("The name by which the credentials are listed and revoked."),
                 Arg::new("lifetime").long("lifetime").value_name("DURATION").default_value("8760h").help("How long they are valid."),
                 flag("read-only", "Allow only reads, watches and snapshots."),
                 flag("list", "Show the valid credentials instead.").conflicts_with_all(["DIR", "name", "lifetime", "read-only"]),
                 json().help("With --list: print JSON."),
             ]),
             command("revoke", "Revoke credentials, and end their connections.").args([
-                operand("NAME", "Their name, or their id."),
+                operand("NAME", "The name or id of the credentials."),
                 flag("force", "Accept an id that the cluster does not know, such as that of a client that has long been down."),
             ]),
             command("token", "Print a new random token for KV_TOKEN."),
             command("rotate-ca", "Replace the CA of a cluster with TLS from KV_TOKEN."),
             command("resume", "Accept writes again in a cluster that became read-only when it met an older one."),
             command("recover", "Bring back a cluster that has lost its quorum for good, or has diverged from another.")
-                .arg(flag("yes", "Show the source and the possible loss, but do not ask. This never chooses among sides."))
-                .arg(Arg::new("keep").long("keep").value_name("NAME").help("Keep this side, and give up the writes of the others.")),
+                .arg(flag("yes", "Show which data is kept and what may be lost, but do not ask. Diverged data still needs --keep."))
+                .arg(Arg::new("keep").long("keep").value_name("NAME").help("Keep this side (data version); lose the others' writes.")),
         ])
 }
 

@@ -46,7 +46,7 @@ is closed, or when its parent exits, unless it is detached.";
 static FLAGS: &[Flag<TestServerCommand>] = &[
     set!("Flags", "members", ValueKind::Number, "1", "Number of members.", members = uint),
     set!("Flags", "tls", ValueKind::Bool, "false", "Serve clients over TLS, with a generated CA. The JSON names its file in \"ca_file\".", tls = boolean),
-    set!("Flags", "mutual-tls", ValueKind::Bool, "false", "Like tls, and require the client certificate in \"cert_file\" and \"key_file\".", mutual_tls = boolean),
+    set!("Flags", "mutual-tls", ValueKind::Bool, "false", "Like --tls, and require a client certificate. The JSON names its files in \"cert_file\" and \"key_file\".", mutual_tls = boolean),
     set!("Flags", "root-password", ValueKind::Text, "", "Enable authentication, with this password for the user root.", root_password = text),
     set!("Flags", "keep-running", ValueKind::Bool, "false", "Exit only on a signal, not with the parent or with standard input.", keep_running = boolean),
     set!("Flags", "detach", ValueKind::Bool, "false", "Keep running in the background, and return once ready. The JSON has the \"pid\".", detach = boolean),
