@@ -146,7 +146,7 @@ impl Site {
             CompactAfterListing => self.order(client, host::COMPACT_ORDER).await,
             DeleteLock => self.order(if self.hosts.contains(&any) { any } else { client }, host::DELETE_ORDER).await,
             Reroute(route) => self.reroute(route).await,
-            LateRequests => self.delay_requests(client).await,
+            LateRequests => self.delay_requests(client, &servers).await,
             LongOutage if self.rng.random() => self.pause(any, LATE_DELAY),
             LongOutage => {
                 self.isolate(any);
@@ -292,16 +292,21 @@ impl Site {
     }
 
     /// Delays a second's worth of packets to the client's server, and drops the later ones, which would cancel those requests.
-    async fn delay_requests(&mut self, client: usize) {
-        let server = until_some("the host reports its server", async || {
+    async fn delay_requests(&mut self, client: usize, servers: &[usize]) {
+        let endpoint = until_some("the host reports its server", async || {
             self.until_current(&[client]).await;
             let Report::Current { endpoint, .. } = &self.journal.states[&client].report else { return None };
-            // A proxy beside the host does not show its member.
-            let is_named =
-                |node: &usize| [format!("/{}:", self.fleet.address(*node)), format!("/m{node}.")].iter().any(|it| endpoint.contains(it));
-            self.fleet.all().into_iter().find(is_named).or(endpoint.contains("127.0.0.1").then_some(etcd::MEMBERS[0]))
+            (!endpoint.is_empty()).then(|| endpoint.clone())
         })
         .await;
+
+        let is_named =
+            |node: &usize| [format!("/{}:", self.fleet.address(*node)), format!("/m{node}.")].iter().any(|it| endpoint.contains(it));
+        let server = match self.fleet.all().into_iter().find(is_named) {
+            Some(server) => server,
+            // Neither a shared name nor a proxy beside the host shows the member.
+            None => self.busiest(servers).await,
+        };
 
         self.fleet.network().change(client, server, |link| link.delay = LATE_DELAY);
         sleep(Duration::from_secs(1)).await;
