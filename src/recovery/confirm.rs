@@ -1,7 +1,8 @@
 //! Checks in the backup store that the clusters which a successor replaces have stopped.
 //!
-//! There are two checks. First, the operator's command [polls](Watch) the store for activity before anything is changed. Then the store is
-//! [checked](StoreCheck) before the new server is installed, and again before that server's first start, which may be much later.
+//! A recovery or a self-restore [polls](Watch) the store for activity before it changes anything. `quorate restore` does not wait, so its
+//! new server does that polling at its first start. In all cases the store is [checked](StoreCheck) before that first start, which may be
+//! much later. A recovery also checks it before the new server is installed.
 //!
 //! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
 //! entry and heartbeat in the store. B starts if the watermark stays unchanged for the *quiet period*, which is two heartbeat periods and a

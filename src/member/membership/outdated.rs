@@ -68,20 +68,19 @@ pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Res
 /// term of its last log entry. `is_sole_voter_committed` says whether the membership that makes it the sole voter is committed.
 ///
 /// A sole voter can have another leader in only one case: the cluster had two voters, and the other one is removing itself. That member
-/// may lead until its removal is committed. Such a leader meets both of these conditions, so a leader that fails either is from a lost
-/// history:
+/// may lead until its removal is committed. Either of these signs rules that case out:
 ///
-/// - This member has voted for it, because it could not be elected otherwise. A leader of an earlier term than `own` is exempt: its
+/// - The leader was elected without this member's vote, which it would have needed. A leader of an earlier term than `own` is exempt: its
 ///   message may just be late, and Raft rejects it anyway.
-/// - If the removal is committed, this member's log has reached the leader's term, because a leader commits only by replicating an entry
-///   of its own term.
+/// - The leader was elected after the removal: the removal is committed, but this member's log has no entry of the leader's term. A leader
+///   commits only by replicating an entry of its own term.
 fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_sole_voter_committed: bool) -> bool {
     let term = leader.leader_id.term;
     let has_voted_for_leader = (term, leader.leader_id.voted_for) == (own.leader_id.term, own.leader_id.voted_for);
     let was_elected_without_own_vote = term >= own.leader_id.term && !has_voted_for_leader;
 
-    // The first condition can hold by accident: this member may have adopted the leader's vote from a learner's response, without ever
-    // granting it. Hence the second condition.
+    // `has_voted_for_leader` can be true by accident: this member may have adopted the leader's vote from a learner's response, without
+    // ever granting it. Hence the second sign.
     let was_elected_after_removal = is_sole_voter_committed && term > last_term;
     was_elected_without_own_vote || was_elected_after_removal
 }

@@ -11,7 +11,7 @@
 //! Deleted values leave *waste* in a value file. [`Sled::reclaim_step`] frees the waste by moving that file's live values to the newest
 //! file.
 //!
-//! Functions that change the store require the lock `changing`.
+//! The caller of a function that changes the store must hold the lock `Sled::changing`.
 
 use super::current::write_current;
 use super::generation::{SMALL_BATCH_BYTES, sled_batch};
@@ -25,8 +25,8 @@ use crate::storage::files::free_bytes;
 use crate::storage::space::{WASTE_BYTES_MIN, waste_max};
 use crate::util::sync::lock;
 
-/// With less free space than this, a step of [`Sled::reclaim_step`] frees as much as it can. It also copies at most half of
-/// `SMALL_BATCH_BYTES`, because a batch of up to `SMALL_BATCH_BYTES` may use all of the reserve.
+/// With less free space than this, a step of [`Sled::reclaim_step`] has no limit on the garbage that it frees. It moves only a few live
+/// values, so that its batch stays below `SMALL_BATCH_BYTES`: such a batch may use all of the reserved disk space.
 const FREE_BYTES_LOW: u64 = 64 << 20;
 
 /// Where a batch's large values are stored.

@@ -20,6 +20,8 @@
 //!   not persisted, because it will either respond again or cannot be joined anyway.
 //! - After a restore, the clients of the lost cluster still announce it. So the node joins an announced cluster only if no listed node
 //!   belongs to a cluster.
+//! - A cluster is ignored if the node's [policy](super::policy) excludes it: the node awaits one particular cluster, or the cluster has
+//!   reported that it is read-only because it has met an older one.
 //! - A node that has accepted a decision as a Paxos acceptor, and then learns of the cluster of that decision, joins it immediately.
 
 use std::collections::BTreeMap;
@@ -147,8 +149,6 @@ impl PaxosNode {
     pub(super) fn discovered_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
         // A node that already has a cluster only updates its view, or reports that the response names another cluster.
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
-        // Ignore the cluster if this node may join only a different one. Also ignore a cluster that has become read-only after meeting an
-        // older cluster: this node waits for the older one instead.
         if !self.may_join(known.decision.cluster) {
             return Vec::new();
         }
