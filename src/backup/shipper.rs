@@ -405,7 +405,8 @@ impl Shipper {
         let mut at_ms = 0;
         loop {
             let _ = timeout(period, self.heartbeat_due.notified()).await;
-            // The read barrier fails without a quorum. Write no heartbeat then, because it would keep the cluster from being restored.
+            // Write no heartbeat without a quorum, which the read barrier checks. A heartbeat tells servers without data that the cluster
+            // still runs, so they would not restore it although it can no longer serve.
             if !self.maker.is_on_duty() || self.member.reads.barrier().await.is_err() {
                 continue;
             }

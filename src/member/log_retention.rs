@@ -79,8 +79,8 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
             // Remove the segment files that were kept for reuse.
             ctx.wal.drop_spares();
         }
-        // Deletes and compactions need room in the log too, so borrow it from the disk space that the state holds in reserve. The space is
-        // returned when the current segment is purged.
+        // If the disk is full and the current segment is nearly used up, take space for the next segment from the state's reserve.
+        // Otherwise the log could not even record the deletes and compactions that would free the disk.
         if let Some(bytes) = ctx.wal.urgently_needed_bytes() {
             background.make_room_for_log(bytes);
         }

@@ -90,9 +90,10 @@ impl Census {
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
 
-        // A related family is not enough if the relation comes from a *self-restore*, in which servers restore a backup without an
-        // operator. A staging cluster that restores itself from a copy of this deployment's backups gets such a relation too. So accept a
-        // self-restored cluster only if it is in `stored`, the clusters of which the listed nodes have data.
+        // A staging cluster can look related too: if it *self-restores* (restores without an operator) from a copy of this deployment's
+        // backups, it claims to replace this deployment's cluster. But it writes its own backups to the copy, whereas a true successor
+        // writes to the store that the listed nodes read. So accept a self-restored cluster only if it is in `stored`, the clusters of
+        // which the listed nodes have found data.
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {

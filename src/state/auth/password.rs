@@ -45,8 +45,8 @@ pub(super) use recent::{Digest, Recent};
 /// The longest password, as in Go's bcrypt.
 pub(crate) const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Maximum callers waiting for a thread. Further callers are refused, because at the default cost one thread needs more than a minute to
-/// drain a full queue, and clients would time out first.
+/// Maximum callers waiting for a thread. Further callers are refused, because they would time out anyway. While callers wait, a hash runs
+/// for only a third of the time, so at the default cost one thread needs more than a minute to drain a full queue.
 const WAITING_MAX: usize = 512;
 
 /// Lifetime and capacity of the cache of verified passwords.

@@ -18,8 +18,8 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
     events.iter().map(|event| size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)).sum()
 }
 
-/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. That limit is at most 512 MiB, as it is without
-/// `memory-limit`. The rest of the limit is for one further message of each watch, and for the events of a member in the same process.
+/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. The rest is left for one further message of each watch,
+/// and for the events of a member in the same process.
 const POOL_SHARE: usize = 2;
 
 /// The number of copies of a revision's events that a proxy holds at once: as they arrive, as it sends them, and encoded.
