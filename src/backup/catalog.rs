@@ -193,9 +193,9 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // Date the end by the heartbeat, so that it advances even while the cluster is idle: points with the same revision and index
-            // are ordered by time. A restore supersedes a timeline only up to the end that it saw. If an idle cluster's end stood still, a
-            // trial restore would supersede that cluster although it still runs.
+            // Date the end by the heartbeat, so that a trial restore does not appear to have replaced an idle cluster that still runs. A
+            // restored cluster records the end that it saw, and counts as the replacement as long as the timeline has no later point. An
+            // idle cluster's revision and index stand still, so only the time can make its end later.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end

@@ -91,8 +91,9 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
 
     if let Some(record) = &extension.record {
         let merged = node.record.update(|own| {
-            // This client may have learned of a newer CA from one server, before that CA reached the others. A server that has a leader has
-            // the record of a majority, so its CAs replace the client's. Generation 0 means that the record has no CA.
+            // A client takes the CAs of a server that has a leader, even if its own are newer. It may have got those from one server, which
+            // failed to pass them on, and the cluster would then never use them. `merge` keeps a client's newer CAs, so clear them first,
+            // unless the server's record has no CA (generation 0).
             if extension.has_leader && node.role() == Role::Client && record.generation() > 0 {
                 own.authorities.clear();
             }

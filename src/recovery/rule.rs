@@ -298,10 +298,11 @@ pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
 fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let Some(write) = other.last_write else { return Loss::None };
 
-    // Whether a log that ends at `end` has `write`. `rank` orders by term, then by index. In Raft, a log with a later term has all
-    // committed entries of earlier terms, but that no longer holds once machines have been rolled back. So a later term is not enough. The
-    // log must also reach the index of `write`. An uncommitted write may be lost, so for such a write the log need only reach the last
-    // index that `other` has committed.
+    // Whether a log that ends at `end` counts as having `write`. There are two conditions:
+    // - The log ends no earlier than `write` by `rank`, which orders by term, then by index.
+    // - The log reaches the index of `write`, or only `other.committed` if `write` is uncommitted and so may be lost.
+    // Raft alone would need only the first. But servers that restart from older copies of their disks can begin a later term without
+    // entries that were committed.
     let includes_write = |end: LogEnd| match end.term {
         // The term is unknown, as in a fork from an earlier release.
         0 => write.index <= end.index,

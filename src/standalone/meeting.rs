@@ -86,8 +86,9 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
         return Ok(false);
     }
 
-    // `initial-cluster` may date from before the cluster grew, so the member's own URLs can still show that the directory is no copy. If it
-    // has not stored them yet, the directory counts as a copy. Try the verdict file first, because the state is costly to open.
+    // Unknown peers alone do not prove a copy, because the cluster may have gained them after `initial-cluster` was written. So the
+    // member's own stored URLs decide: the directory is a copy if they are foreign too, or were never stored. Look for them in the verdict
+    // file first, because the state is costly to open.
     let dir = directory::server(config);
     let own_urls = environment::try_blocking(move || {
         if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {
