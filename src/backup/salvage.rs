@@ -130,9 +130,9 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     // If the gaps in the keys' versions account for every lost record, only overwritten values are lost. That cannot be concluded if some
     // damage could not be located, because the number of lost records is then only an estimate.
     let are_keys_current = !losses.is_unlocated && versions.missing_after(compacted) == losses.records;
-    // The store takes its revision from its last record, or from the compaction mark. The last record may be among the lost ones, so set
-    // the mark, or the revision would go back. If all keys are current, each lost record was overwritten by an intact one, so the last
-    // record is intact.
+    // Keep the store's revision from going back. The store takes its revision from its last record or from the compaction mark, and the
+    // last record may be lost, so move the mark to the newest revision. That is unnecessary if all keys are current: each lost record is
+    // then followed by an intact one that overwrote it.
     if !are_keys_current {
         metas.insert(META_COMPACTED.to_vec(), Bytes::copy_from_slice(&newest.to_be_bytes()));
     }

@@ -215,8 +215,8 @@ impl BackgroundWriter {
     /// Whether the space quota has room for a request that costs `cost` bytes.
     pub fn check_quota(&self, cost: u64) -> Quota {
         let store = self.shared.current.get();
-        // Read the completed compaction before the bytes in use. In the other order, a compaction could complete in between: the size from
-        // before that compaction would then be judged with no compaction pending that could reduce it.
+        // Read the compacted revision before the bytes in use, or a request could be refused wrongly. If a compaction completed between the
+        // two reads, the other order would see the large size from before it, and no pending compaction that could reduce that size.
         let compacted = *self.shared.compacted.borrow();
         let needed = store.history().live_bytes().saturating_add(cost);
         let (_, requested_compaction) = store.revisions();

@@ -354,8 +354,8 @@ struct Core {
     /// Whether the cluster starts empty, is restored, or has to wait, given the nodes' reports on their backup stores. This is unrelated to
     /// the verdict between two clusters that meet.
     verdict: InitialState,
-    /// Whether a `Hello` has arrived, which shows that this node is in the list. In a large pool, a node that greets only a few entries may
-    /// never find its own.
+    /// Whether a `Hello` has arrived, which shows that this node is in the list. The node cannot rely on finding its own entry instead,
+    /// because in a large pool it greets only a few entries.
     was_greeted: bool,
     dialer: Dialer,
     session: u64,
@@ -491,9 +491,9 @@ impl Core {
         // `staged` is the restored cluster, once it is complete on this node's disk.
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
-        // A node accesses the store only if it is known to be listed, may bootstrap, and knows of no cluster to join. It then *surveys* the
-        // store: it reports its findings, and whether it could restore, for which it must be able to found a cluster alone. The node that
-        // is chosen, the `builder`, goes on to restore once enough nodes are up.
+        // A node accesses the backup store only if it is known to be listed, may bootstrap, and knows of no cluster to join. The node that
+        // is chosen to restore, the `builder`, does so once enough nodes are up. Until then it *surveys* the store, as the other nodes do:
+        // each reports its findings, and whether it could be the builder. A builder must be able to found a cluster alone.
         let task = match &self.verdict {
             _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
             InitialState::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {

@@ -99,7 +99,7 @@ impl ServerProbe {
     /// A description of the failure.
     pub async fn status(&self, until: Instant) -> Result<(Duration, StatusResponse, Option<Vec<Member>>), String> {
         let client = self.client(until).await.map_err(ProbeFailure::why)?;
-        // Some etcd releases restrict the status to root.
+        // `status` is `None` if permission is denied, which happens because some etcd releases restrict the status to root.
         let (took, status) = self.measure(&client, until, client.member_status()).await.map_err(ProbeFailure::why)?;
         // The member list is optional, so its failure does not fail the status.
         let members = timeout_at(until, client.member_list()).await;
