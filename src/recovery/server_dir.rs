@@ -76,10 +76,10 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        // If this server has left for a successor that lacks its last writes, `lost_writes` describes them, and the health report warns
-        // until an operator accepts the loss. Restoring a backup over the old cluster's directories counts as acceptance, unless that
-        // cluster was still taking writes, which the operator cannot have known of. `has_recent_write` tells the two cases apart (see
-        // `rule::is_suffix_unacknowledged`), so pass it on only if there is such a loss.
+        // The stored `has_recent_write` says that the cluster was still taking writes when this server reached its verdict. Report it only
+        // if the server has left writes behind (`lost_writes`). It then decides whether a restore over the old cluster's directories has
+        // acknowledged their loss: if the cluster was still serving, the operator cannot have known of them. See
+        // `rule::is_suffix_unacknowledged`.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }

@@ -101,9 +101,9 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         // A member that was added by hand has no node, so its member id stands in for the node id.
         let node_id = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
         let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
-        // A report names the member that its node runs. If a voter's node reports another member, or none, the node was rolled back and
-        // this voter does not run, so ignore the report. A mismatch is normal for a learner, whose node may still be a client. It is also
-        // normal for early releases, which report neither a `version` nor a member id.
+        // A report names the member that its node runs. Ignore the report of a voter's node if it names another member, or none: the node
+        // has started from an older copy of its disk, and does not run this voter. A mismatch means nothing for a learner, whose node may
+        // still be a client, or for early releases, which report neither a `version` nor a member id.
         let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
 
         // The entry for a member without a usable contact.

@@ -10,8 +10,8 @@
 //! | the pool has no thread, because the process was at its thread limit when sled was first used | makes sled start one |
 //!
 //! The helper thread lives as long as its database, so that a flush never needs a new one. When the data is rewritten into a new database,
-//! the new database takes the thread over. This saves memory: opening a database allocates 8 MB, which glibc would keep in the arena of
-//! each new thread.
+//! that database takes the thread over, to save memory. A database is opened on its helper thread, which allocates 8 MB, and glibc would
+//! keep that much in the arena of each new thread.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
