@@ -136,9 +136,9 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
         cluster_id: ids.cluster_id(members.iter().map(|(id, ..)| *id).collect()),
         member_id: *member_id,
         name: config.name.clone(),
-        // With `initial-cluster-state=auto` the ids come from `member_ids` instead of being derived, and are not stored. If the first start
-        // were interrupted, the next one would derive different ids, and bootstrap from those. Marking the member as `joined` prevents
-        // that, because a later start of such a member never bootstraps a cluster.
+        // A member whose ids come from `member_ids` (`initial-cluster-state=auto`) counts as `joined`, so that no later start bootstraps a
+        // cluster. `member_ids` is not stored, so after an interrupted first start, the next one would derive different ids, and bootstrap
+        // from those.
         joined: !config.member_ids.is_empty(),
         incarnation: 0,
     })

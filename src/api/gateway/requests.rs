@@ -51,8 +51,8 @@ impl Requests {
         let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
-                // An upload already has its memory. Any other value is refused here if there is no memory for one copy of it. The other
-                // `COPIES` are then charged even if that exceeds the limit.
+                // An upload already has its memory. Any other value is refused here if there is no memory for one copy of it. Its charge
+                // then grows to cover all `COPIES`, even beyond the limit.
                 let mut charge = match charge {
                     Some(charge) if is_admitted => charge,
                     _ => self.usage.charge_request(value.len())?,

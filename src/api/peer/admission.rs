@@ -13,11 +13,11 @@
 //! the incarnation that it expects of the callee, so that a member that lost its data refuses calls itself. An older copy of the same
 //! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
-//! The incarnation cannot reveal a loss that happens before the other members have applied the entry that publishes it. This window is
-//! short, because a member proposes the entry as soon as it has caught up. But the member may already vote in the window, because a new
-//! voter that does not raise the quorum is not a learner first. The procedure for joining limits the risk: a member without data waits
-//! until a peer reports a leader, which the others must elect without its vote. That leader's messages then show whether the member has
-//! lost entries that it had acknowledged.
+//! A loss goes unnoticed by this check until the other members have applied the entry that publishes the incarnation. That window is short,
+//! because a member proposes the entry as soon as it has caught up. But the member may already vote in it: a new voter skips the learner
+//! stage if adding it leaves the quorum's size unchanged. The procedure for joining limits this risk. A member without data waits until a
+//! peer reports a leader, which the others must elect without its vote. That leader's messages then show whether the member has lost
+//! entries that it had acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;
