@@ -171,7 +171,7 @@ pub(super) fn install_recovered(config: &Config) -> Result<()> {
         tracing::warn!(former_data = ?aside, "this member has recovered the cluster: it starts as the first member of a new one");
     }
 
-    // The rename keeps a partial removal from being taken for a staged member.
+    // Rename `RECOVERED` before removing it. A crash could otherwise leave a part of it, which the next start would try to install.
     files::remove_tree(&path.join(RECOVERING))?;
     files::rename_within(&path.join(RECOVERED), &path.join(RECOVERING))?;
     files::remove_tree(&path.join(RECOVERING))

@@ -16,8 +16,8 @@
 //! - While the cluster needs a follower to commit, that follower never refuses entries to save its reserve.
 //!
 //! # Caveats
-//! - A follower that may refuse puts still accepts the first 1 MiB of them after its disk has filled up. If all disks fill up at once, the
-//!   compaction that frees space comes after the last few puts in the log, so refusing those would block it. See
+//! - A full follower accepts the first 1 MiB of puts even if the others could commit without it. When all disks fill up at once, a few puts
+//!   precede the compaction in the log. A follower that refused them could not store that compaction, and its disk would stay full. See
 //!   `RaftService::protect_reserve`.
 
 use openraft::async_runtime::watch::WatchReceiver;

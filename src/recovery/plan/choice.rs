@@ -103,9 +103,9 @@ impl Survey<'_> {
     /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // The kept data itself counts as given up in one case. A server has set it aside on joining a successor, which warns that it lacks
-        // the data's last writes (`is_reported`). The set-aside directory remains after the rebuild, and keeps that warning alive until a
-        // fork from its timeline has `Consent::All`. That consent loses nothing, because the rebuilt cluster has those writes.
+        // Mark the kept data itself as given up if that is needed to end a warning. Data with `is_reported` was set aside by a server that
+        // joined a successor, and the cluster warns that the data's last writes are lost. Only a fork with `Consent::All` ends that
+        // warning, even after a rebuild from this very data. The consent loses nothing here, because the rebuilt cluster has those writes.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
