@@ -5,9 +5,9 @@
 //! restored without an operator. Choosing does no I/O; only warnings and explanations read the store.
 //!
 //! A *segment* is one object of the shipped log. A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap.
-//! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster that
-//! has run only on other machines, such as a trial restore; its backups are ignored. Each backup belongs to a
-//! [timeline](crate::raft::timeline), one unbroken sequence of revisions.
+//! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster, such
+//! as a trial restore, that has run neither at those URLs nor on any other machine of its original; its backups are ignored. Each backup
+//! belongs to a [timeline](crate::raft::timeline), one unbroken sequence of revisions.
 //!
 //! # Invariants
 //! - The latest state lacks no entry that the store knows of. A chain with a gap is refused; the operator can accept the loss by naming a
@@ -85,9 +85,9 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster, and that copy has run at none of `own_urls`.
 ///
-/// Most such copies are [bystanders](lineage::bystanders), which the caller has already dropped. A copy is left if it has run on one of the
-/// original's machines that is not in `own_urls`. Real restores are usually made on the original's machines, so this copy may be more than
-/// a trial, and the operator has to choose between it and the original.
+/// The caller has chosen `base` without the [bystanders](lineage::bystanders), so such a copy has run on a machine of its original that is
+/// not in `own_urls`. It may be a mere trial, but real restores are usually made on the original's machines. Only the operator can tell,
+/// and so has to choose between the copy and the original.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),

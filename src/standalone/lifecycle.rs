@@ -285,11 +285,11 @@ impl<M: Machine> Lifecycle<'_, M> {
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // Keep a backup that was restored without `initial-cluster` (no `restored_urls`) from making its first start here. It is a
-        // one-member cluster at the default peer URL, which the listed members could never join.
+        // A backup that was restored without `initial-cluster` (no `restored_urls`) must not make its first start here: it is a one-member
+        // cluster at the default peer URL, which the listed members could never join.
         //
-        // `is_copy` below stops a directory whose peer URLs are all unknown to the settings, but only if the directory has stored peers.
-        // This one has none, so supply the default URL as a peer.
+        // `is_copy` below refuses a directory whose URLs are all unknown to the settings, but it skips the check if `peer_urls` is empty,
+        // as it is for a one-member cluster. So add the default URL, to have this directory checked too.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
