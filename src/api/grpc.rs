@@ -416,8 +416,8 @@ impl Router {
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
 
-        // A stream of requests (a `bidi_stream` or `duplex` method) gets a buffered body, because h2 closes a connection that has too many
-        // unread frames.
+        // A stream of requests (a `bidi_stream` or `duplex` method) gets a buffered body, which takes the frames from h2 as they arrive.
+        // Otherwise they would pile up while the handler is busy, and h2 closes a connection that has too many unread frames.
         //
         // The interceptor sees such a stream here, as the stream opens, and may return an `interference` that delays or refuses it. Any
         // other call is intercepted later, once its message has arrived.

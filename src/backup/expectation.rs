@@ -76,8 +76,9 @@ impl Expectation {
     /// Changes the expectation, and passes it on to the counters. `All` is final: once it is set, this does nothing.
     fn set(&self, new: Expected, now: SystemTime) {
         let mut expected = lock(&self.expected);
-        // A backup may take `jitter + interval` after its scheduled time to show up. A new leader is also `excused` for the age of the
-        // newest backup that it knows, because its directory lacks the backups that other leaders have made since.
+        // The counters expect a backup at the first scheduled time after the newest backup that this node knows, and allow it
+        // `jitter + interval` to show up. On a new leader that time may be long past, because the backups since then went to other leaders'
+        // directories. So extend its deadline by the age of its newest backup (`excused`), or it would report those backups as missed.
         let excused = match (*expected, new) {
             (Expected::All, _) => return,
             (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),

@@ -376,7 +376,8 @@ impl InProcessWatch {
 
 fn poll_message(member: &Member, session: &mut Session, cx: &mut Context<'_>) -> Poll<Result<WatchMessage>> {
     let answer = session.poll_next(cx)?;
-    // Checked only after polling, which registers the waker that is woken when the member is quarantined.
+    // Poll first, and check for a quarantine afterwards. A quarantine wakes the waker that polling registers. In the opposite order, one
+    // that began between the check and the poll could go unnoticed.
     if member.is_quarantined() {
         return Poll::Ready(Err(ApplyError::Corrupt.into()));
     }
