@@ -69,8 +69,8 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     // `converted_log` chooses the location of the new log. The check only needs to know whether that call fails, as it does if
     // `member/wal` is a mount point.
     check.unless_refused(converted_log(&options.data_dir, options.etcd_wal_dir.as_deref()))?;
-    // The trial below applies the whole WAL, including the entries that are not known to be committed. They can be replaced only if the
-    // cluster has other members.
+    // The trial below applies the whole WAL, including the entries that are not known to be committed. If there are other members, the next
+    // leader may replace those entries, so warn that the real result may differ.
     if etcd.uncommitted() > 0 && check.members.len() > 1 {
         let count = etcd.uncommitted();
         check.warnings.push(format!("the revision and the hash include {count} entries that the next leader may commit or replace"));

@@ -158,8 +158,8 @@ impl OpenMember {
         for listener in client_http {
             serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client_http.clone()));
         }
-        // Do not serve the monitoring port on `threads`. That pool lets the member's own thread serve one connection, which is the fastest.
-        // A scraper's permanent connection would take that place, and push every client to another thread.
+        // Do not serve the monitoring port on `threads`. That pool gives only one connection to the member's own thread, where calls are
+        // fastest because they need no other thread. A scraper's permanent connection could take that place away from the clients.
         for listener in monitoring {
             serving.push(Serving::start(listener, limits.monitoring.clone(), apps.monitoring.clone()));
         }
