@@ -171,9 +171,9 @@ impl MembershipView {
                 if self.members.get(id).is_some_and(|member| member.voter) {
                     return Err(ApplyError::MemberNotLearner.into());
                 }
-                // Servers that `Change::Enlist` has added together share a nonzero `enlisted`, so only `promotion` promotes them.
-                // Unlike in etcd, a learner that is down is never ready, however much of the log it has: promoting it would reduce fault
-                // tolerance.
+                // Besides a learner that lags, two others are refused:
+                // - One that `Change::Enlist` has added (`enlisted` is not 0). The module `promotion` promotes it together with its group.
+                // - With `strict`, one that is down, because promoting it would reduce fault tolerance. etcd lacks this check.
                 if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
                     return Err(ApplyError::LearnerNotReady.into());
                 }
@@ -208,8 +208,7 @@ impl MembershipView {
     fn check_add(&self, learner: bool) -> Result<(), ApplyError> {
         let voters = self.count_voters(|_| true);
         let started = self.count_voters(|member| member.started);
-        // With two voters the quorum is two, which the one existing voter cannot provide. The checks below would therefore keep a single
-        // member from ever growing.
+        // A single voter is exempt from the quorum checks, or its cluster could never grow: it cannot make up the quorum of two alone.
         if voters == 1 {
             return if learner || started == 1 { Ok(()) } else { Err(ApplyError::NotEnoughStarted) };
         }
