@@ -134,9 +134,9 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         owner.give(&working);
         restored.server.aside = install_staged(data_dir)?;
 
-        // Warn if the old servers cannot find this node. A restarting server looks for a successor only among the other servers and in
-        // `JOIN`, and this node is in neither. The news reaches them only through a node of `JOIN` that this node has polled, and that has
-        // joined the new cluster. Until then, a majority of old servers could elect a leader.
+        // Warn if the old servers cannot find this node, because a majority of them could then elect a leader and serve the old data. A
+        // restarting server looks for a successor only among the other servers and in `JOIN`, so it misses a former client that `JOIN` does
+        // not list. It learns of the new cluster only once a node of `JOIN` has joined that cluster.
         if options.rejoin && was_client && !config.join_urls().contains(&peer_url) {
             tracing::warn!(
                 "this node was a client, and JOIN does not list its address, so old servers may serve their data before they hear of it. \

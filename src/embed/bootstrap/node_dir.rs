@@ -224,8 +224,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     };
 
     if has_former_server {
-        // `outdated_member` names a server whose directory was rolled back, and which may then have accepted writes that the cluster never
-        // got. Add a state file to that server's data, because `aside` never deletes data that has one.
+        // Keep the data of the `outdated_member` for good. That server has run from an older copy of its directory, and may then have
+        // accepted writes that the cluster never got. `aside` never deletes data that has a state file, so add one.
         let stored = identity_in(&path.join(SERVER).join("member"));
         if matches!(stored, Ok(Some(found)) if found.member_id == file.outdated_member) {
             // With no entries, this only moves the log and creates the staging directory.
