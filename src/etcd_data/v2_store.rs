@@ -8,8 +8,8 @@
 //! /1/...                           the keys of the v2 API
 //! ```
 //!
-//! Up to 3.5, etcd takes its member list from this store. etcd's database has a second member list, which may still have the members from
-//! before a restore (etcd#20967), and may lack updates and promotions.
+//! The conversion needs this store for its member list, which is the one that etcd uses up to 3.5. The list in etcd's database is no
+//! substitute: it may still have the members from before a restore (etcd#20967), and may lack updates and promotions.
 //!
 //! quorate has no v2 API, so it refuses to convert a data directory that has v2 keys. That check needs only the paths and expiry times of
 //! the keys, so this module does not keep their values. It therefore cannot tell whether a compare-and-swap or compare-and-delete

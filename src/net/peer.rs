@@ -290,7 +290,7 @@ impl Transport {
             };
             let is_outbound = false;
             let status = match handshake::accept(socket, &self.local, admit).await {
-                // This runs the stream until it closes. There is then no reason to record.
+                // Run the stream until it closes. The hello was accepted, so the result is `None`.
                 Ok((link, opened)) => return link.attach(opened, is_outbound).map(|()| None).await,
                 Err(status) => status,
             };

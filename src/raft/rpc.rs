@@ -192,12 +192,12 @@ impl MemberClient {
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // Tell the member if it has lost entries, for example because its disk was rolled back, so that it does not vote for a
-            // candidate that lacks them. An error in `result` is a conflict: the member lacks the entry `previous`. That proves a loss if
-            // the last entry that the member has acknowledged, `acked`, is `previous` or a later one.
+            // A member that has lost entries, for example because its disk was replaced by an older copy, must learn of the loss, or it
+            // could vote for a candidate that lacks them. The leader sees the loss as a conflict (an error in `result`): the member lacks
+            // `previous`, although it has acknowledged the entries up to `acked`, which is `previous` or a later entry.
             //
-            // The member records a loss only when a heartbeat conflicts, and only up to that heartbeat's `previous`. So it already knows
-            // the whole loss only if this request was a heartbeat that named `acked`.
+            // The member itself records a loss only when a heartbeat conflicts, and only up to that heartbeat's `previous`. So it needs a
+            // heartbeat whose `previous` is `acked`, unless this request was one.
             let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)

@@ -136,8 +136,8 @@ const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
 /// An upper bound of the disk space for the tombstone of a key of `key_bytes`. A deletion needs this space first, and frees none until a
 /// compaction.
 pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
-    // A block of 1 KiB or more is stored in one of the backend's value files. A block of very short tombstones is smaller than that, so it
-    // is stored in sled itself, where it takes five times its size.
+    // Very short keys cost extra, because a block of their tombstones may be under 1 KiB. The backend stores such a block in sled itself,
+    // where it takes five times its size. A larger block goes to a value file, which has no such overhead.
     if key_bytes < 10 { 160 } else { (key_bytes + key_bytes / 16 + 40) as u64 }
 }
 

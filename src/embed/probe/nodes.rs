@@ -53,8 +53,9 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// in `ProbeSchedule::frequent` are polled at this interval at other times too.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lower limit of `ProbeSchedule::interval_max`. That interval is otherwise a third of [`EmbedConfig::replace_after`]: a restarted
-/// leader knows no clients, and should hear of one before it has to replace a server, even if a poll is lost.
+/// The lower limit of `ProbeSchedule::interval_max`, which is otherwise a third of [`EmbedConfig::replace_after`]. A restarted leader knows
+/// no clients until they poll it, and may need one to replace a server once `replace_after` has passed. With a third of that time between
+/// polls, the leader hears of a client in time even if one poll is lost.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and

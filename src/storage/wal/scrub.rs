@@ -2,9 +2,9 @@
 //! *frames*, each of which was one durable write. The *current* segment is being written, and the *prepared* one is the empty file that
 //! follows it.
 //!
-//! A member with a damaged log cannot start again. While it runs, however, its vote is in memory, and its entries are soon applied and
-//! stored in the state database. So the log moves on to a new segment, whose first record repeats the vote and the log's bounds. The
-//! damaged segment is then [purged](Wal::first_within) early.
+//! A damaged segment must go before the next start, which would fail on it. A running member can do without the segment: the vote is in
+//! memory, and the entries are soon applied and stored in the state database. So the log moves on to a new segment, whose first record
+//! repeats the vote and the log's bounds, and the damaged segment is [purged](Wal::first_within) early.
 
 use std::path::Path;
 
