@@ -104,7 +104,8 @@ impl Rebuilder {
         // `store` is the content of the backup store at the time of the last survey.
         let (offer, store) =
             self.sources.offer(source).ok_or_else(|| ineligible(reason::BUSY, format!("{source:?} is no longer offered")))?;
-        // A quorum rules out the order only if it is in the source's own history. A server of another timeline may well have one.
+        // Refuse the order if the source's cluster has a quorum again, because it then needs no rebuild. This node's server shows that only
+        // if it is on the source's timeline: otherwise its quorum belongs to another history.
         let is_own_timeline =
             own.log_summary.as_ref().zip(offer.source.log_summary.as_ref()).is_some_and(|(own, source)| own.shares_timeline(source));
         if own.has_quorum && is_own_timeline {

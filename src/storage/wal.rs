@@ -725,11 +725,11 @@ impl Wal {
             self.shared.wake_space();
         }
 
-        // The entries must wait for the space thread if their segment is too small, or if there is no next segment. They need not wait if
-        // the thread delays the next segment on purpose, to reuse a file that is about to be purged (`expects_spare`): the current segment
-        // is then still more than three quarters empty. `awaits_next` tells `waits_at` and `is_starved` that the preparation holds up a
-        // caller.
+        // The entries must wait for the space thread if their segment is too small, or if no next segment is prepared. The exception is a
+        // next segment that the thread delays on purpose, to reuse a file that is about to be purged (`expects_spare`). Such a delay lasts
+        // only while the current segment is more than three quarters empty, so the entries can go into that segment.
         let is_preparing = is_too_small || (next.is_none() && !space::expects_spare(&state, segment_bytes));
+        // Tell `waits_at` and `is_starved` that the preparation holds up a caller.
         state.awaits_next |= is_preparing;
         // With nothing ahead of them, the entries fit into the reserved space without the margin in `needed`.
         if is_idle && !is_preparing { Room::Available } else { Room::Pending }

@@ -103,9 +103,9 @@ impl Fitness {
         self.ctx.leadership.contact(now, id).recent && self.known_log(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
     }
 
-    /// The index up to which a follower is known to have this leader's log. That is normally the index that it has acknowledged
-    /// (`matched`). But if this leader's appends never arrive, the follower has acknowledged nothing, so the commit index that it reports
-    /// counts too.
+    /// The index up to which a follower is known to have this leader's log: the index that it has acknowledged (`matched`), or the commit
+    /// index that it reports, whichever is higher. The commit index counts because every leader's log has all committed entries. It matters
+    /// if this leader's appends never arrive, so that the follower has acknowledged nothing.
     fn known_log(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
         matched(now, id).max(self.reported(id).map_or(0, |condition| condition.committed))
     }
