@@ -271,8 +271,9 @@ impl Http2Connection {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         // First flush the bytes that a full socket left buffered, because no request is accepted until they are sent.
         self.flush(cx)?;
-        // A shortage may hold a request back during the turns, and end before the check after them. Nothing else would wake the task for
-        // that request, so the shortage timer below is also started if there was a shortage before the turns.
+        // Check for a shortage before the turns as well as after them; either check starts the shortage timer below. A shortage that holds
+        // a request back during the turns may be over by the second check, and without the timer nothing would wake the task for that
+        // request.
         let was_waiting = self.usage.waits_for_shortage(Payload::Response);
         let ended = self.take_turns(cx);
         if ended.is_pending() {

@@ -446,8 +446,8 @@ impl NodeContext {
 
     fn update_trust(&self, certificates: &Certificates) {
         certificates.tls.set_trust(self.trust());
-        // End the connections that are no longer trusted. A node that was heard from recently knows the token, and would get a new
-        // certificate anyway, so the closure exempts it. `revoke_untrusted` never exempts a removed node.
+        // End the connections that are no longer trusted, except those of nodes that were heard from recently. Such a node knows the token,
+        // so it would get a new certificate anyway. `revoke_untrusted` ends the connections of a removed node in any case.
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
     }
