@@ -599,8 +599,9 @@ impl Shared {
         let is_forced = switch == Switch::Forced;
         let mut current = write(&self.source);
         let revision = source.store_revision();
-        // Never switch to a stopped member: the mirrors that read its store may already have copied their keys (see `handover`), and it
-        // then closes its files.
+        // Never switch to a stopped member, because it is about to close its files. Before it does, it moves the mirrors that read its
+        // store to copies (see `handover`). That happens only once, so a mirror that switched to it afterwards would be left with a closed
+        // store.
         let is_stopped =
             matches!(&source, MirrorSource::Member(member) if member.upgrade().and_then(|member| member.check_running()).is_err());
         if is_stopped || !condition(&current) || (!is_forced && revision < self.revision_of(&current)) {

@@ -38,17 +38,16 @@
 //! | has learners added as servers | their promotion or removal: [`added_servers_step`](MembershipView::added_servers_step) |
 //!
 //! # Leader failure between the two entries
-//! The next leader completes the change; a half-done change is never reverted:
+//! The next leader completes the change. A joint membership is never reverted, so added servers can be removed only before the joint entry:
 //!
 //! ```text
 //! its log has the joint entry     it commits that entry, at the latest along with its own first entry, then appends the final membership
 //! its log does not                the old voters and the learners remain, and it starts the change again
 //! ```
 //!
-//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. In two cases the
-//! cluster therefore has to wait for the failed leader to return: the leader was the only server, or it was one of three and a second one
-//! is already dead. The same holds during any other change. No acknowledged write is lost. A joint membership only ever moves to its second
-//! set: added servers can be removed again only before the joint entry.
+//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. If either set has no
+//! majority without the failed leader, the cluster therefore waits for that leader to return. This happens if the leader was the only
+//! server, or if a set has three servers and another of them is dead too. No acknowledged write is lost.
 //!
 //! # Invariants
 //! - A change of the servers is validated before anything is modified. The leader first waits for an election timeout, so that it has heard
