@@ -166,8 +166,8 @@ async fn send_replies(
             send_all(send, part, usage).await?;
         }
 
-        // Yield after a full batch, or this loop could delay Raft, which shares the thread: one flow control window holds tens of thousands
-        // of requests.
+        // Yield after a full batch, so that Raft, which shares this thread, gets to run. A client can send tens of thousands of requests in
+        // one flow control window, and this loop could otherwise answer them all without a pause.
         if is_full {
             yield_to_io().await;
         }

@@ -67,8 +67,9 @@ fn known_nodes(node: &NodeContext) -> Vec<String> {
 }
 
 async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
-    // A server whose data was rolled back is not offered as a source, because it may have diverged from the cluster without a new timeline.
-    // The survey gets a server's data from its arbiter (the object that tracks the server), so without the arbiter it omits the server.
+    // Do not offer an *outdated* server as a source. Its data is gone, or was replaced by an older copy, such as a snapshot of its disk.
+    // Unlike a restore, that begins no new timeline, so any writes on top of the older copy would pass for the cluster's own. `survey`
+    // reads the server's data through the server's arbiter, so passing `None` leaves the server out.
     let is_outdated = node.server.failure() == Some(Failure::Outdated);
     let server = if is_outdated { None } else { node.recovery.arbiter() };
     let mut inventory = node.recovery.rebuilder.sources.survey(server, request).await;
