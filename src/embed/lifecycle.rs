@@ -602,9 +602,8 @@ impl Supervisor<'_> {
     /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
     /// records a departure.
     ///
-    /// That task records `Departure::Outdated` only while `set_outdated(true)` is in effect. An answer after the wait thus does not count,
-    /// because an operator may have put the data back by then. An unsupervised node never sets the flag, so it departs as `Outdated` only
-    /// if its member was also removed.
+    /// Only an answer during this wait counts, because an operator may put the right data back afterwards. So `set_outdated` allows that
+    /// task to record `Departure::Outdated` only until the wait ends. On an unsupervised node, the task is never allowed to.
     async fn wait_for_departure(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);

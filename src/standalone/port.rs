@@ -228,7 +228,7 @@ impl Port {
             return Err(format!("{peer_url} leads to the member with the peer URL {}", self.peer_urls.first().map_or("", String::as_str)));
         }
 
-        // The commands of 0.1.4 send no token, and must keep working during a rollback.
+        // Accept a request without a token: the commands of 0.1.4 send none, and must keep working during a downgrade to that release.
         if token.is_some_and(|token| token != self.token) {
             return Err(OTHER_TOKEN.into());
         }
@@ -242,8 +242,8 @@ impl Port {
             // - `is_listed`: the caller is in this member's `initial-cluster` or membership.
             // - `is_claimed`: this member's cluster *claims* the caller's, that is, declares that it replaces that cluster.
             //
-            // A staging cluster that has restored itself from a copy of the caller's backups makes such a claim too.
-            // `is_foreign_self_restore` detects that case.
+            // A claim does not count if `is_foreign_self_restore` finds that this cluster belongs to another deployment, such as a test
+            // environment, and has merely restored itself from a copy of the caller's backups.
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));

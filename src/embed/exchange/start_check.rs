@@ -234,7 +234,8 @@ async fn ask_all(node: &NodeContext, known: &ClusterView, retry_for: Duration) {
     let _ = timeout(HOLDER_TIMEOUT, records.wait_for(|records| records.has_looked_up(&node.join))).await;
     let urls = known_urls(node, known);
 
-    // A refused connection proves nothing: another copy closes its port while its server starts.
+    // Retry even an address that refuses the connection. A twin may be running there, because a node closes its peer port for a moment when
+    // it starts its server.
     let began = Instant::now();
     let poll = async |url: String| loop {
         let (request, extension) = announcement(node, known);
