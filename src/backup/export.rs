@@ -27,9 +27,9 @@
 //! # Invariants
 //! - Two logs match at an etcd index if, and only if, they matched at the quorate entry that maps to this index. So etcd elects a member
 //!   that quorate could have elected, and that member has every acknowledged write.
-//! - etcd never elects a member that was not converted to quorate, and therefore lacks the writes made since. The export requires that a
-//!   majority of the voters has run quorate. Their logs get the large indexes above, while that member keeps its old, smaller ones, so they
-//!   refuse to vote for it.
+//! - A member that was never converted to quorate lacks the writes made under quorate, but it cannot win etcd's election. That is because
+//!   the export requires a majority of the voters to have run quorate. Their exported logs are ahead of that member's log, which keeps its
+//!   old, smaller indexes, so they refuse to vote for it.
 //! - An uncommitted request is written only if it succeeds when applied here. If etcd might still reject it, because of an alarm, the
 //!   export is refused.
 

@@ -174,7 +174,7 @@ impl EtcdDirectory {
     /// `configured` has the ids in Raft's configuration according to the database, which etcd stores apart from its member list.
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
-        // Load the v2 store if the version is unknown or at most 3.5, the last that uses its member list. `OLDEST` merely stands for 3.5.
+        // etcd takes its member list from the v2 store up to 3.5 (`OLDEST`), so load that store unless the version is known to be later.
         let mut store = None;
         if self.version.is_none_or(|version| version <= OLDEST) {
             match V2Store::load(&snap_dir, &self.log, self.max_learners) {

@@ -112,7 +112,8 @@ impl EtcdLog {
             Err(err) => Err(Error::io("open", &path, err)),
         };
         let files = segments(dir)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
-        // A copy of a data directory may link to the WAL of its running original. A running etcd holds an `fcntl` lock on the last file.
+        // Refuse a WAL that etcd is writing; a running etcd holds an `fcntl` lock on the last file. Locking the database is not enough,
+        // because a copy of a data directory may link to the WAL of its running original.
         if let Some((_, last)) = files.last()
             && matches!(fcntl_lock(last, FlockOperation::NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS))
         {

@@ -80,7 +80,8 @@ impl Buffer {
     pub(super) const UNQUEUED: [Buffer; 3] = [Buffer::Unencoded, Buffer::Responses, Buffer::Events];
 
     /// The buffers that share this buffer's limit, including this buffer itself. Reads and results turn into responses, so unencoded and
-    /// unread responses hold back further reads and results. `Responses` has the limit of `Reads`, but only its own bytes make it full.
+    /// unread responses hold back further reads and results. The reverse does not hold: `Responses` uses its list only to get the same
+    /// limit as `Reads`, and `is_full` compares just its own bytes with that limit.
     pub(super) fn kind(&self) -> &[Buffer] {
         match self {
             Buffer::Queued(Queued::Results) => &[Buffer::Queued(Queued::Results), Buffer::Unencoded, Buffer::Responses],
