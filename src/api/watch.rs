@@ -64,9 +64,10 @@ pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
 /// How often a waiting call polls for a leader while a newly started member does not know one yet.
 const LEADER_POLL: Duration = Duration::from_millis(10);
 
-/// Handles a call that requires a leader while there is none. The call is refused at once, unless the member started less than
-/// [`LEADERLESS_CHECKS`] election timeouts ago. In that case it waits for a leader, because etcd does not accept connections until it has
-/// found its leader. The wait and the usual permission check then run in the returned `Admission::Pending`.
+/// Handles a call that requires a leader while there is none. The call is normally refused at once. But etcd accepts no connections until
+/// it has found its first leader, so its clients do not expect a refusal from a member that has just started. Until the member has run for
+/// [`LEADERLESS_CHECKS`] election timeouts, the call therefore waits for a leader. The wait and the usual permission check run in the
+/// returned `Admission::Pending`.
 pub(super) fn admit_with_first_leader(
     member: &Arc<Member>,
     path: &str,

@@ -75,7 +75,8 @@ impl Keys {
     }
 
     fn parse(bytes: &[u8]) -> Result<Keys, String> {
-        // Keys are ASCII and have a checksum. Dropping NUL and non-ASCII bytes handles byte order marks and UTF-16 alike.
+        // Accept a file with a byte order mark, or in UTF-16, by dropping NUL and non-ASCII bytes. Keys are ASCII, so a valid key loses no
+        // character. A damaged key is still refused, because it fails its checksum.
         let text: String = bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
         let text = text.replace("\r\n", "\n");
 

@@ -1,8 +1,8 @@
 //! Lists the irreversible steps that nodes and standalone members take, and the evidence that each step needs. This module has no code.
 //!
-//! An empty, old or unreadable directory proves nothing, because its disk may be mounted late, rolled back or copied. So a step needs
-//! confirmation from a quorum, from the listed nodes, or from an operator. Without it a node only waits or refuses, and says why. A new
-//! step gets a row here.
+//! An empty, old or unreadable directory proves nothing, because its disk may be mounted late, copied, or *rolled back*: replaced by an
+//! older image of itself. So a step needs confirmation from a quorum, from the listed nodes, or from an operator. Without it a node only
+//! waits or refuses, and says why. A new step gets a row here.
 //!
 //! The tables use these terms:
 //!
@@ -78,5 +78,6 @@
 //!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
 //! - If the old cluster reaches no listed node and sends no heartbeat to the store, a self-restore assumes that it is lost. If the old
 //!   cluster returns with further writes, the two clusters have diverged.
-//! - A majority of the servers that is rolled back together is a quorum, and its confirmation counts.
+//! - If the disks of a majority of the servers are rolled back together, these servers still form a quorum. Their confirmation counts,
+//!   although their data is out of date.
 //! - Clocks decide which of two clusters is the older. A wrong result only stops the writes of the wrong cluster, and deletes nothing.

@@ -339,7 +339,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         lock(&self.recent).purge(upto.index);
-        // Unlike the free function `purge`, do not wait until the purge is durable: openraft does not read purged entries again.
+        // Unlike the free function `purge`, do not wait until the purge is durable. A crash that undoes it loses no data: the old
+        // entries only reappear until the next purge. If the purge was part of installing a snapshot, startup repeats it.
         self.wal.purge(to_wal(upto), Box::new(|_| ())).map_err(to_io)
     }
 }

@@ -239,7 +239,7 @@ impl Sources {
                 inventory.is_partial = true;
                 inventory.warnings.push("it is still reading the backup store".into());
             }
-            // If each node has a local store, its directory exists only on nodes that have been the leader.
+            // A missing directory needs no warning: if each node has a local store, only nodes that have been the leader have created it.
             Err(err) if is_missing(&err) => {}
             Err(err) => inventory.warnings.push(format!("failed to read the backup store: {err}")),
         }

@@ -73,7 +73,7 @@ pub enum Fault {
     NoRefill,
     /// A node reports redundancy, whatever the state of the servers.
     BlindHealth,
-    /// A sole server that was rolled back serves, although its cluster has grown.
+    /// A server whose disk is an old image, from when it was the only server, serves although its cluster has grown since.
     OutdatedDataServed,
     /// With `initial-cluster-state=auto`, a member that does not answer counts as empty.
     SilentMembersIgnored,

@@ -32,7 +32,8 @@
 //!   batch, even one that fails halfway, and wait a few milliseconds at most.
 //!
 //! Reopening and removing old files happen outside the `RwLock`. Background work may yield the CPU while it holds `changing` and the read
-//! lock. Reads continue meanwhile, because only the holder of `changing` ever waits for the write lock.
+//! lock, and that delays no read. New readers would block only if a thread were waiting for the write lock, but such a thread would first
+//! have to hold `changing`.
 //!
 //! A reader holds the read lock from finding a pointer until it has read the value. So once a batch has removed a pointer, no reader still
 //! uses that pointer, and the value's space can be freed.

@@ -74,8 +74,8 @@ pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
 }
 
-/// The device and inode of a path. Unlike `stat`, this asks for no timestamps. Once a file's timestamps have been read, the kernel records
-/// the next write with a finer timestamp, so that write has to update the inode.
+/// The device and inode of a path. Unlike `stat`, this asks for no timestamps, because reading them makes the file's next write more
+/// expensive: the kernel then gives that write a finer timestamp, and has to update the inode to store it.
 pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
     let found = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::INO)?;
     Ok((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))

@@ -133,8 +133,8 @@ fn never_sent(mut source: &(dyn std::error::Error + 'static)) -> bool {
         if source.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled) {
             return true;
         }
-        // The server reports that it did not process the request, because the request exceeded the stream limit or arrived after a GOAWAY.
-        // A GOAWAY does not reset streams that were accepted before it.
+        // The server reports that it did not process the request: it has refused the stream, or is closing the connection gracefully. A
+        // GOAWAY fails only the streams that the server has not accepted, so a request that fails with it was not executed.
         if let Some(err) = source.downcast_ref::<h2::Error>()
             && err.is_remote()
             && (err.reason() == Some(Reason::REFUSED_STREAM) || (err.is_go_away() && err.reason() == Some(Reason::NO_ERROR)))

@@ -1,8 +1,9 @@
 //! The copies of data that a node has set aside, in `removed-<time>/`.
 //!
 //! A node *sets data aside* when it must stop using it: it moves the data into such a directory, called a *copy* here, instead of deleting
-//! it. If a quorum has merely replaced the node's server, the copy holds only the server's data. If the node has left its cluster, or its
-//! server's data was rolled back or lost, the copy also has the node's [state file](super::state_file).
+//! it. If a quorum has merely replaced the node's server, the copy holds only the server's data. The copy also has the node's
+//! [state file](super::state_file) if the node has left its cluster, or if its server's data was lost or *rolled back*, that is, replaced
+//! by an older image of the disk.
 //!
 //! The move takes two steps, so that it can resume after a crash. `move_to_staging` *stages* the data: it collects it in a temporary
 //! directory. `keep_staged` then renames that directory to `removed-<time>/`, and deletes obsolete copies. A recovery finds the servers in
@@ -65,9 +66,10 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str, node: N
     let after_newest = older.last().and_then(|last| last.checked_add_signed(TimeDelta::milliseconds(1)));
     let mut time = after_newest.map_or(now, |next| next.max(now));
 
-    // An interrupted call may have renamed only the log. The data must then get the same name, because the log is found by that name. Such
-    // a log is *unpaired*: it is newer than every copy in `dir`, and belongs to the node that owned the staged data. That owner is named in
-    // the staged state file, or is `node` if that file is missing or unusable.
+    // The data and its log must get the same name, because the log is found by that name. So if an interrupted call has renamed only the
+    // log, reuse the time in its name. Such an *unpaired* log is newer than every copy in `dir`, and has a subdirectory named after
+    // `owner`, the id under which the node wrote it. That id comes from the staged state file, or is `node` if that file is missing or
+    // unusable.
     if let Some(logs) = logs.filter(|logs| !logs.join(STAGING).exists()) {
         let owner = if_usable(state_file::read(&dir.join(STAGING)))?.flatten().map_or(node, |(owner, _)| owner);
         let is_unpaired = |time: &NaiveDateTime| Some(time) > older.last() && logs.join(name(time)).join(owner.to_string()).exists();

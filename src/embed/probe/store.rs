@@ -324,8 +324,9 @@ impl StoreProber {
         self.connections.iter().filter(|connection| Some(&connection.endpoint) != self.last.as_ref()).for_each(|unused| unused.close());
     }
 
-    /// Whether every handshake would fail, because this client node does not know the cluster's CA yet. All nodes of a new fleet are in
-    /// that state at once, and their handshakes would take the CPU time that the servers need to issue their certificates.
+    /// Whether to skip probes and measurements, because this client node does not know the cluster's CA yet, and every handshake would
+    /// fail. The attempts would do harm: all nodes of a new fleet are in this state at once, and their handshakes would take the CPU time
+    /// that the servers need to issue their certificates.
     fn awaits_admission(&self) -> bool {
         let Some(node) = &self.targets.node else { return false };
         let lacks_authority = node.certificates.is_some() && node.record.get(|record| record.authorities.is_empty());
