@@ -183,7 +183,8 @@ pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: 
             "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and cannot switch to certificate files; unset \
              KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or bootstrap another cluster in empty directories"
         ),
-        // Without a key, the node has skipped `KV_TLS_MODE=prepare`. Only a client node may do that.
+        // A server that requires TLS cannot fall back to plain text to reach the other servers, so it must first run with
+        // `KV_TLS_MODE=prepare`. That run creates the node's key, so a server without a key has skipped it. Client nodes are exempt.
         (false, false) if config.is_tls() && !is_client => format!(
             "this node's cluster uses plain text ({url}), and KV_TOKEN without KV_PLAINTEXT asks for TLS; restart every node with \
              KV_TLS_MODE=prepare first, or set KV_PLAINTEXT=true"

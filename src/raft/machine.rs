@@ -343,9 +343,9 @@ impl StateMachine {
         lock(&self.applied).log_id
     }
 
-    /// The newest entry whose effects a reader may have seen: this member has begun to apply it, or has announced its commit to another
-    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen an entry after
-    /// the exposed one. The leader therefore uses the exposed entry as the read index.
+    /// The newest committed entry that this member has begun to apply, or has announced to another member. A leader uses it as the read
+    /// index, once it has applied an entry of its own term. That is safe because no reader on any member can have seen a later entry: the
+    /// leader's own entry comes after all commits of earlier terms, and the others learn of later commits only from this leader.
     pub fn exposed(&self) -> Option<LogId> {
         self.applied_log_id().max(*lock(&self.exposed))
     }

@@ -51,7 +51,8 @@ pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 /// A forwarded renewal becomes urgent after this long. It is also the timeout of each urgent attempt.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// For a short lease, the TTL divided by this replaces [`FORWARDED_TIMEOUT`]. A proxy knows only the TTL, and not how much of it is left.
+/// The timeout of a forwarded renewal is the lease's TTL divided by this, if that is less than [`FORWARDED_TIMEOUT`]. The fraction is small
+/// because a proxy does not know how much of the TTL is left: the lease may be about to expire.
 const FORWARDED_TIMEOUTS_PER_TTL: u32 = 12;
 
 /// Maximum leases in one generation of [`ShortLeases`].

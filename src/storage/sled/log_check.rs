@@ -70,7 +70,7 @@ pub(super) struct LogFindings {
     /// The offset of the ambiguous bytes, if they start with a message header of this segment. In that case the message is damaged or torn.
     pub damaged_end: Option<u64>,
     /// A cleared segment, one whose header is all zeros, precedes a used one in the file. sled clears segments only after it has written a
-    /// [summary](super::summary).
+    /// [summary](super::summary), so a log with such a gap must have one. Without it, sled may take the log for empty.
     pub has_gap: bool,
 }
 
