@@ -150,7 +150,7 @@ fn compressed(path: &Path) -> PathBuf {
 
 /// Replaces a file with its compressed version.
 fn compress(path: &Path) -> io::Result<()> {
-    // Open the source first, because it may have been removed concurrently.
+    // Open the source before creating the target. If `remove_old` has removed the source meanwhile, this leaves no empty target behind.
     let mut source = File::open(path)?;
     // If the target exists, it is a partial file from an earlier run, so overwrite it.
     let target = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(compressed(path))?;

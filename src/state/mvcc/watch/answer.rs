@@ -52,8 +52,9 @@ impl WatchAnswer {
     /// [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        // Only a response with a single batch can need a reader, because `split_off_excess` separates the large ones. Another stream may
-        // mark a batch as large afterwards, but only for `prev_kv`. For such a watch, `split_off_excess` has already cached the encoding.
+        // A response with several batches never needs a reader. `split_off_excess` has left in it only batches that were not large then.
+        // One of them may have become large since, but only for a watch with `prev_kv`. For such a watch, `split_off_excess` has cached the
+        // encoding of each batch, so `bodies` can still send them all.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
