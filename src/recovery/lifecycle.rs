@@ -17,7 +17,8 @@
 //! | 3 | [`Log`](Check::Log) | Data is given up only on a verdict about the whole log of the stopped server. |
 //! | 4 | [`Store`](Check::Store) | The successor's servers may be down. Skipped if a peer has a leader, as in a rolling restart. |
 //!
-//! For a staged cluster, checks 2 and 3 are swapped: saving the replaced server's data is slow, and the peers' answers must be fresh.
+//! For a staged cluster, check 3 comes before check 2, so that the peers' answers are still fresh at the end. Check 3 may be slow in that
+//! case: if the replaced server has writes that are given up, it saves them as a backup.
 //!
 //! For example, cluster A ran on a, b and c. While a and b were down, an operator recovered cluster B from c, and B has taken writes. Now
 //! server a starts. It was not restored, so it has no predecessor to wait for. It asks its peers and meets c, and the rule tells it to join

@@ -126,8 +126,8 @@ impl ConnectionUsage {
         !self.has_room(payload) && !payload.fills_connection(self.unread.backlog(payload).bytes.load(Ordering::Relaxed))
     }
 
-    /// Waits until another payload may be produced. The caller must [`hold`](Self::hold) it, or finish, within the same poll, because the
-    /// next waiter has already been woken.
+    /// Waits until another payload may be produced. The room is not reserved, and the next waiter is woken to check for room too. So the
+    /// caller must [`hold`](Self::hold) its payload, or finish, before it yields; otherwise both would take the same room.
     pub async fn room(&self, payload: Payload) {
         let Backlog { bytes, released, .. } = self.unread.backlog(payload);
         while !self.has_room(payload) {

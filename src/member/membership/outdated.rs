@@ -72,8 +72,8 @@ pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Res
 ///
 /// - The leader was elected without this member's vote, which it would have needed. A leader of an earlier term than `own` is exempt: its
 ///   message may just be late, and Raft rejects it anyway.
-/// - The leader was elected after the removal: the removal is committed, but this member's log has no entry of the leader's term. A leader
-///   commits only by replicating an entry of its own term.
+/// - The removal is committed, and this member's log ends before the leader's term. A leader commits only by replicating an entry of its
+///   own term, so an earlier leader has committed the removal, and this one was elected afterwards.
 fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_sole_voter_committed: bool) -> bool {
     let term = leader.leader_id.term;
     let has_voted_for_leader = (term, leader.leader_id.voted_for) == (own.leader_id.term, own.leader_id.voted_for);
