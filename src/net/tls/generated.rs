@@ -9,10 +9,11 @@
 //! is self-signed, so only a client that has a copy can verify it: `etcdctl --cacert cert.pem`.
 //!
 //! # Invariants
-//! - The key is written before the certificate, so an interrupted start never leaves a certificate without its key.
+//! - The old certificate is removed first, and the new one is written last. So an interrupted start never leaves a certificate without its
+//!   key.
 //! - The files are readable only by the member's user.
 
-use std::fs::DirBuilder;
+use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -25,7 +26,7 @@ use super::certificate;
 use super::files::{FILE_BYTES_MAX, read_up_to};
 use crate::config::Url;
 use crate::error::{Error, Result};
-use crate::storage::files::write_whole;
+use crate::storage::files::{if_existing, write_whole};
 use crate::util::shortage::if_usable;
 use crate::util::unix_time;
 
@@ -69,6 +70,7 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     let key = KeyPair::generate().map_err(failed)?;
     let cert = params.self_signed(&key).map_err(failed)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
+    if_existing(fs::remove_file(&files.cert)).map_err(|err| Error::io("remove", &files.cert, err))?;
     write_whole(dir, KEY, key.serialize_pem().as_bytes())?;
     write_whole(dir, CERT, cert.pem().as_bytes())?;
     tracing::warn!(file = %files.cert.display(), years, "automatically generate certificates");
@@ -100,7 +102,7 @@ mod tests {
         let start = UNIX_EPOCH + YEAR * 50;
         let at = |now| {
             let files = key_pair(&dir, urls.iter(), 2, now).unwrap();
-            let read = |path| std::fs::read(path).unwrap();
+            let read = |path| fs::read(path).unwrap();
             (read(files.cert), read(files.key))
         };
         let first = at(start);
@@ -109,12 +111,31 @@ mod tests {
         assert_eq!(certificate::validity(&der), Some((start, start + YEAR * 2)));
         let hosts = certificate::hosts(&der).unwrap();
         assert_eq!((hosts.names, hosts.addresses), (vec!["node".to_owned()], vec!["10.0.0.1".parse().unwrap()]));
-        assert_eq!(std::fs::metadata(dir.join(KEY)).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::metadata(dir.join(KEY)).unwrap().permissions().mode() & 0o777, 0o600);
 
         let second = at(start + YEAR * 2);
         assert!(second.0 != first.0 && second.1 != first.1, "an expired certificate was reused");
         // Simulate an interrupted start, which leaves a new key but no certificate.
-        std::fs::remove_file(dir.join(CERT)).unwrap();
+        fs::remove_file(dir.join(CERT)).unwrap();
         assert_ne!(at(start + YEAR * 2), second);
+    }
+
+    #[test]
+    fn interrupted_replacement_of_a_lost_key_leaves_no_mismatched_pair() {
+        let dir = tempfile::tempdir().unwrap();
+        let urls: [Url; 1] = ["https://node:1".parse().unwrap()];
+        let generate = || key_pair(dir.path(), urls.iter(), 1, UNIX_EPOCH + YEAR * 50);
+        let files = generate().unwrap();
+        let old_cert = fs::read(&files.cert).unwrap();
+
+        // A directory in the place of the temporary file makes the certificate's write fail, after the new key is written.
+        let obstacle = dir.path().join("cert.pem.new");
+        fs::remove_file(&files.key).unwrap();
+        fs::create_dir(&obstacle).unwrap();
+        assert!(generate().is_err());
+
+        fs::remove_dir(&obstacle).unwrap();
+        generate().unwrap();
+        assert_ne!(fs::read(&files.cert).unwrap(), old_cert);
     }
 }
