@@ -4,7 +4,8 @@
 //! The index has one *entry* per key, which lists the key's revisions. The cost of a lookup thus grows with the number of watched keys,
 //! whereas the cost of a scan grows with the number of written records. Which is cheaper cannot be known in advance, so each stream decides
 //! by its [`Credit`]. A stream earns credit by scanning records that it does not need. A lookup may cost as much as the stream has earned,
-//! up to `WatchLimits::lookup_entries`. For example, for a watch that is 20,000 writes behind:
+//! up to `WatchLimits::lookup_entries`. One scanned record pays for 16 entries, and each failed lookup doubles the credit that the next one
+//! requires. For example, for a watch that is 20,000 writes behind:
 //!
 //! | watched keys | steps |
 //! |---|---|
