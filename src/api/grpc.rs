@@ -381,7 +381,8 @@ impl Router {
         Router { interceptor, ..self }
     }
 
-    /// Sets the condition that closes long-lived streams. Applies to `server_stream` and `bidi_stream` methods added after this call.
+    /// Sets the condition that closes long-lived streams: those of `bidi_stream` methods, and of `server_stream` methods without a `stall`.
+    /// Applies to methods added after this call.
     pub fn stream_end(self, end: impl Fn(&str, &HeaderMap) -> BoxFuture<'static, Error> + Send + Sync + 'static) -> Self {
         Router { stream_end: Arc::new(end), ..self }
     }

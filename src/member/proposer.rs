@@ -94,8 +94,8 @@ impl Proposer {
     }
 
     /// Like [`propose`](Self::propose), for a Txn or a DeleteRange whose response may be large. This member
-    /// [claims](crate::state::mvcc::claims) the response: when applying the command, it keeps the response that it has computed itself. The
-    /// leader discards a large response already when it applies the command, and reports the outcome as unknown.
+    /// [claims](crate::state::mvcc::claims) the response: when applying the command, it keeps the response that it has computed itself. If
+    /// another member leads, that leader discards a large response when it applies the command, and reports the outcome as unknown.
     pub(super) async fn propose_claimed(&self, command: Command) -> Result<Reply> {
         // A random id links the command to its claim. The ids up to `FROM_ETCD` are reserved as markers; see `raft::apply`.
         let id = environment::random().max(FROM_ETCD + 1);

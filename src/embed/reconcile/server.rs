@@ -57,8 +57,8 @@ fn describe(err: Error) -> String {
 }
 
 impl ServerCluster<'_> {
-    /// Returns the desired and the observed state of the cluster. On the leader, this also keeps the stored *target* up to
-    /// date: the number of servers that an operator has grown or shrunk the cluster to. It overrides the number from `KV_SERVERS`.
+    /// Returns the desired and the observed state of the cluster. On the leader, this also keeps the stored *target* up to date: the number
+    /// of servers that the cluster has grown or shrunk to. The target overrides `KV_SERVERS=auto`, and an explicit number that is lower.
     pub(super) async fn observe(&self) -> (Desired, Observed) {
         let member = self.server.member();
         // `as_of` is the log index of this membership.
