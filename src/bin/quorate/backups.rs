@@ -227,10 +227,10 @@ fn restore_node(command: &RestoreCommand) -> Result<(String, Restored), Error> {
     }
     let node = quorate::embed::restore_with(&command.file, &config, &command.options)?;
     let Restored { revision, keys, .. } = &node.server;
-    let others = if command.options.rejoin { ": they set their data aside and join" } else { " with their data moved away: they join" };
+    let others = if command.options.rejoin { ": they set their data aside and join" } else { ", after moving their data away: they join" };
     let text = format!(
         "restored cluster {} with one server, the node in {}, at revision {revision} with {keys} keys\n\
-         start this node first, then the other nodes{others} the cluster\n",
+         start this node before the other nodes{others} the cluster\n",
         node.cluster,
         config.data_dir.display()
     );
