@@ -160,7 +160,7 @@ impl fmt::Display for Error {
             Error::Locked { path } => write!(f, "{} is in use by another server", path.display()),
             Error::Apply(err) => fmt::Display::fmt(err, f),
             Error::Stopped => f.write_str("etcdserver: server stopped"),
-            Error::Failed(what) => write!(f, "the member has failed: {what}"),
+            Error::Failed(what) => f.write_str(what),
             Error::Removed => f.write_str("the member has been permanently removed from the cluster"),
             Error::Founding(why) => write!(f, "the node belongs to no cluster yet: {why}"),
             Error::CutOff(steps) => write!(f, "the shutdown timed out while waiting for {steps}"),

@@ -163,7 +163,7 @@ impl Rebuilder {
 
         tracing::error!(source, %error, "the recovery has failed, and has changed nothing");
         staging.discard();
-        self.finish(Some(if let Error::Failed(reason) = error { reason } else { error.to_string() }));
+        self.finish(Some(error.to_string()));
         false
     }
 

@@ -117,7 +117,6 @@ impl Plan {
 pub fn explain(error: Error) -> String {
     match error {
         Error::Ineligible { what, .. } => format!("cannot recover: {what}"),
-        Error::Failed(what) => what,
         Error::Unavailable(what) => {
             format!("cannot recover: no node of a cluster answers ({what}). Start the nodes that are left, and run the command again")
         }

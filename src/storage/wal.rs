@@ -466,7 +466,7 @@ impl Wal {
         entries
             .iter()
             .try_fold(state.log.last, |last, entry| follows(last, entry.id).map(|()| Some(entry.id)))
-            .map_err(|what| Error::Failed(format!("append to the log: {what}")))?;
+            .map_err(|what| Error::Failed(format!("failed to append to the log: {what}")))?;
 
         if entries.is_empty() {
             // A barrier writes nothing, and completes once all earlier requests are durable.
@@ -534,7 +534,7 @@ impl Wal {
     pub fn truncate_after(&self, index: Option<u64>, done: WriteCallback) -> Result<()> {
         let mut state = self.shared.lock();
         let log = &state.log;
-        let into_purged = || Error::Failed(format!("truncate the log after {index:?}: it starts at {} after a purge", log.first));
+        let into_purged = || Error::Failed(format!("cannot truncate the log after {index:?}: it starts at {} after a purge", log.first));
         // The new last entry. The arms are, in order: `index` is beyond the end; it is in the log; it is the last purged entry; the whole
         // log is removed.
         let last = match index {

@@ -329,7 +329,7 @@ impl WalState {
             return Err(Error::Stopped);
         }
         if !self.accepted {
-            return Err(Error::Failed("write to the log: it was read, but not accepted yet".into()));
+            return Err(Error::Failed("cannot write to the log: it was read, but not accepted yet".into()));
         }
         Ok(())
     }
