@@ -232,7 +232,7 @@ impl<R: Read> FrameReader<R> {
     fn fill(&mut self, buffer: &mut [u8]) -> Result<()> {
         let found = self.read_up_to(buffer.len())?;
         if found.len() < buffer.len() {
-            return Err(self.corrupt(self.offset, "the snapshot is truncated"));
+            return Err(self.corrupt(self.offset, if self.offset == 0 { "the file is empty" } else { "the snapshot is truncated" }));
         }
         buffer.copy_from_slice(&found);
         Ok(())

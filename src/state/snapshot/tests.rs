@@ -178,7 +178,8 @@ fn every_flipped_bit_is_detected() {
 #[test]
 fn truncated_and_extended_streams_are_rejected() {
     let valid = stream();
-    for len in 0..valid.len() {
+    assert_eq!(error(&[]), "0: the file is empty");
+    for len in 1..valid.len() {
         assert_eq!(error(&valid[..len]), format!("{len}: the snapshot is truncated"));
     }
     for tail in [&b"\0"[..], &valid, &[0; 512]] {
