@@ -26,7 +26,7 @@ use super::certificate;
 use super::files::{FILE_BYTES_MAX, read_up_to};
 use crate::config::Url;
 use crate::error::{Error, Result};
-use crate::storage::files::{if_existing, write_whole};
+use crate::storage::files::{if_existing, sync_dir, write_whole};
 use crate::util::shortage::if_usable;
 use crate::util::unix_time;
 
@@ -71,6 +71,7 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     let cert = params.self_signed(&key).map_err(failed)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
     if_existing(fs::remove_file(&files.cert)).map_err(|err| Error::io("remove", &files.cert, err))?;
+    sync_dir(dir)?;
     write_whole(dir, KEY, key.serialize_pem().as_bytes())?;
     write_whole(dir, CERT, cert.pem().as_bytes())?;
     tracing::warn!(file = %files.cert.display(), years, "automatically generate certificates");
