@@ -50,7 +50,7 @@ pub async fn check_watches_are_independent(client: &Client) {
     let first = put(client, "old", "1").await;
     client.compact(put(client, "old", "2").await).await.unwrap();
     let watch = |key, start| client.watch(WatchCreateRequest::key(key).with_start_revision(start)).unwrap();
-    let mut others = [watch("old", first), watch("future", first + 1000), watch("unread", 0)];
+    let mut others = [watch("old", first), watch("future", first + 1000), watch("unread", 0), watch("b", 0)];
     let mut watcher = watch("a", 0);
     within(try_join_all(others.iter_mut().chain([&mut watcher]).map(|watcher| watcher.started()))).await.unwrap();
     let mut unread = Vec::new();
@@ -59,11 +59,12 @@ pub async fn check_watches_are_independent(client: &Client) {
     }
     let written = put(client, "a", "1").await;
     assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
-    let newest = put(client, "b", "1").await;
     eventually("the watch reports progress", TIMEOUT, async || {
+        // Before 3.5.13, etcd may ignore progress requests until the stream's next event, so each attempt causes one.
+        let newest = put(client, "b", "1").await;
         watcher.request_progress();
         match tokio::time::timeout(Duration::from_secs(1), watcher.next()).await {
-            Ok(Ok(Some(WatchMessage::Progress { revision }))) if revision == newest => Ok(()),
+            Ok(Ok(Some(WatchMessage::Progress { revision }))) if (written + 1..=newest).contains(&revision) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
