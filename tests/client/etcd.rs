@@ -125,7 +125,7 @@ async fn users_are_managed_at_etcd() {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_on_one_stream_are_independent_at_etcd() {
     let etcd = Etcd::new().await;
-    crate::watches::check_watches_are_independent(&remote(&[url(etcd.client)])).await;
+    crate::watches::check_watches_are_independent(&remote(&[url(etcd.client)]), true).await;
 }
 
 #[tokio::test]

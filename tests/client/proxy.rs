@@ -293,7 +293,7 @@ async fn restore_ends_an_idle_watch_of_the_mirror() {
 async fn watches_on_one_stream_are_independent_through_a_proxy() {
     let server = TestServer::start().await.unwrap();
     for flags in [&[][..], &["--mirror=a"]] {
-        crate::watches::check_watches_are_independent(&start(&server, flags).await.client).await;
+        crate::watches::check_watches_are_independent(&start(&server, flags).await.client, false).await;
     }
 }
 

@@ -46,11 +46,12 @@ async fn watches_share_a_stream_and_resume_with_one_check() {
 }
 
 /// Watches that are unread, compacted or in the future must not keep another from its events and its progress.
-pub async fn check_watches_are_independent(client: &Client) {
+/// With `needs_event`, each progress request follows an event of another watch. etcd before 3.5.13 may ignore the requests until then.
+pub async fn check_watches_are_independent(client: &Client, needs_event: bool) {
     let first = put(client, "old", "1").await;
     client.compact(put(client, "old", "2").await).await.unwrap();
     let watch = |key, start| client.watch(WatchCreateRequest::key(key).with_start_revision(start)).unwrap();
-    let mut others = [watch("old", first), watch("future", first + 1000), watch("unread", 0), watch("b", 0)];
+    let mut others = [watch("old", first), watch("future", first + 1000), watch("unread", 0), watch("other", 0)];
     let mut watcher = watch("a", 0);
     within(try_join_all(others.iter_mut().chain([&mut watcher]).map(|watcher| watcher.started()))).await.unwrap();
     let mut unread = Vec::new();
@@ -59,12 +60,12 @@ pub async fn check_watches_are_independent(client: &Client) {
     }
     let written = put(client, "a", "1").await;
     assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
+    let unwatched = put(client, "b", "1").await;
     eventually("the watch reports progress", TIMEOUT, async || {
-        // Before 3.5.13, etcd may ignore progress requests until the stream's next event, so each attempt causes one.
-        let newest = put(client, "b", "1").await;
+        let newest = if needs_event { put(client, "other", "1").await } else { unwatched };
         watcher.request_progress();
         match tokio::time::timeout(Duration::from_secs(1), watcher.next()).await {
-            Ok(Ok(Some(WatchMessage::Progress { revision }))) if (written + 1..=newest).contains(&revision) => Ok(()),
+            Ok(Ok(Some(WatchMessage::Progress { revision }))) if (unwatched..=newest).contains(&revision) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
@@ -80,5 +81,6 @@ pub async fn check_watches_are_independent(client: &Client) {
 #[tokio::test]
 async fn watches_on_one_stream_are_independent() {
     let (_dir, server) = start_member(with_client_port).await;
-    check_watches_are_independent(&Client::remote(server.client_addrs()[0].to_string(), RemoteOptions::default()).unwrap()).await;
+    let client = Client::remote(server.client_addrs()[0].to_string(), RemoteOptions::default()).unwrap();
+    check_watches_are_independent(&client, false).await;
 }
