@@ -366,6 +366,11 @@ impl Error {
         Error::Failed(cause.to_string())
     }
 
+    /// An [`Error::Failed`] for an error of openraft, whose text may be as short as "panicked".
+    pub(crate) fn of_raft(cause: impl std::fmt::Display) -> Self {
+        Error::Failed(format!("a Raft operation failed: {cause}"))
+    }
+
     /// The error of a task that has panicked, or whose runtime has shut down.
     pub(crate) fn of_task(err: tokio::task::JoinError) -> Self {
         if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a task ended early: {err}")) }

@@ -332,9 +332,9 @@ impl Member {
                 // The borrow locks the metrics, so it must end before the wait below.
                 let now = metrics.borrow_and_update();
                 if let Err(fatal) = &now.running_state {
-                    let text = fatal.to_string();
+                    let error = Error::of_raft(fatal);
                     drop(now);
-                    return ctx.fail(ctx.wal.failed().unwrap_or(Error::Failed(text)));
+                    return ctx.fail(ctx.wal.failed().unwrap_or(error));
                 }
 
                 // When the membership changes, update the connections to the peers, and the member list that is saved on disk.

@@ -238,7 +238,7 @@ impl Election {
             self.pre_vote(before, last, is_due).await?;
         } else {
             // The argument says whether openraft collects pre-votes first.
-            self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
+            self.ctx.raft.trigger().elect(false).await.map_err(Error::of_raft)?;
         }
 
         // `position` waits until this member's own vote is on disk; the other voters are asked only after that. The vote's `leader_id` is
@@ -259,11 +259,11 @@ impl Election {
         let _round = round.abandon.clone().drop_guard();
         lock(&self.state).round = Some(round.clone());
         self.end_lease(vote).await?;
-        self.ctx.raft.trigger().elect(true).await.map_err(Error::failed)?;
+        self.ctx.raft.trigger().elect(true).await.map_err(Error::of_raft)?;
 
         // openraft drops the round silently if it accepts an append. The append also renews the vote's timestamp, so a changed timestamp
         // reveals that the round was dropped.
-        let vote_time = async || self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await.map_err(Error::failed);
+        let vote_time = async || self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await.map_err(Error::of_raft);
         let first_vote_time = vote_time().await?;
         let began = Instant::now();
         // Limit the round, because pre-votes go stale and the membership may change.
@@ -289,7 +289,7 @@ impl Election {
                     // here, and start the real election.
                     let is_one_way = self.ctx.leadership.heard() > Some(began) && is_due();
                     if is_dropped && is_one_way && self.has_quorum(&round) && !round.abandon.is_cancelled() {
-                        return self.ctx.raft.trigger().elect(false).await.map_err(Error::failed);
+                        return self.ctx.raft.trigger().elect(false).await.map_err(Error::of_raft);
                     }
                 }
             }
@@ -309,7 +309,7 @@ impl Election {
         if !vote.committed {
             return Ok(());
         }
-        self.ctx.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_MEMBER, None)).await.map(drop).map_err(Error::failed)
+        self.ctx.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_MEMBER, None)).await.map(drop).map_err(Error::of_raft)
     }
 
     /// Delays this member's next candidacy after it has failed as the leader. Its log is the longest, so it would often win again.
@@ -340,7 +340,7 @@ impl Election {
 
     /// Returns this member's vote and last log id. Waits if Raft is writing a vote to disk.
     async fn position(&self) -> Result<(Vote, Option<LogId>)> {
-        self.ctx.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.map_err(Error::failed)
+        self.ctx.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.map_err(Error::of_raft)
     }
 
     // ---- As a voter
@@ -384,7 +384,7 @@ impl Election {
             self.end_lease(own_vote).await?;
         }
         let response = if request.ask_only { self.ctx.raft.pre_vote(rpc).await } else { self.ctx.raft.vote(rpc).await };
-        let response = response.map_err(Error::failed)?;
+        let response = response.map_err(Error::of_raft)?;
         if response.vote_granted && !request.ask_only {
             lock(&self.state).voted = Some(Instant::now());
         }

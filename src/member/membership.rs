@@ -427,7 +427,7 @@ impl ClusterMembership {
             Err(RaftError::APIError(
                 ClientWriteError::ChangeMembershipError(InProgress(_) | UncommittedLeaderLog(_)) | ClientWriteError::PreconditionFailed(_),
             )) => Ok(Appended::Again),
-            Err(err) => Err(Error::failed(err)),
+            Err(err) => Err(Error::of_raft(err)),
         }
     }
 

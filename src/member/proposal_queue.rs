@@ -241,7 +241,7 @@ impl ProposalQueue {
             }));
 
             if let Err(err) = self.ctx.raft.client_write_ff(proposal, Some(answer)).await {
-                self.ctx.fail(Error::failed(err));
+                self.ctx.fail(Error::of_raft(err));
                 return;
             }
 

@@ -146,7 +146,7 @@ impl RaftService {
         // Stop this member if the append proves that its data is an old copy, from a time when it was the only voter.
         outdated::check_leader(&self.ctx, &request.vote)?;
 
-        let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
+        let answer = self.ctx.raft.append_entries(request).await.map_err(Error::of_raft)?;
         if !matches!(answer, Err(AppendError::HigherVote(_))) {
             // The append was not rejected as coming from an outdated leader, so it counts as contact with the leader.
             self.ctx.leadership.hear_leader();
@@ -194,7 +194,7 @@ impl RaftService {
 
         // Use a timeout, because the transferee waits until it has the leader's whole log, which may never arrive.
         let answer = self.ctx.within(self.fitness.election_timeout(), self.ctx.raft.handle_transfer_leader(request)).await?;
-        let answer = answer.map_err(Error::failed)?;
+        let answer = answer.map_err(Error::of_raft)?;
         Ok(TransferLeaderResponse { refused: answer.err().map_or_else(String::new, |err| err.to_string()) })
     }
 }

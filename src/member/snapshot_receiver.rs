@@ -276,7 +276,7 @@ impl SnapshotReceiver {
             tracing::info!(entry = last.index, "the snapshot was no longer needed");
             machine.retire(store);
         }
-        let answer = answer.map_err(Error::failed)?;
+        let answer = answer.map_err(Error::of_raft)?;
         Ok(vote_to_proto(&answer.vote))
     }
 

@@ -124,7 +124,7 @@ impl Member {
             let index = machine.applied_log_id().map_or(0, |id| id.index);
             TimelinePoint::at_entry(cluster_id, 0, machine.store().revision(), index)
         };
-        self.ctx.raft.with_state_machine(move |_| Box::pin(read)).await.map_err(Error::failed)
+        self.ctx.raft.with_state_machine(move |_| Box::pin(read)).await.map_err(Error::of_raft)
     }
 
     /// The timelines of the other members that respond; `None` if one of them runs a release without timelines.

@@ -153,7 +153,7 @@ impl LeadershipTransfer {
     /// Asks a voter to lead in this member's place.
     async fn transfer(&self, to: u64) -> Result<()> {
         self.ctx.leadership.begin_transfer(to);
-        Box::pin(self.ctx.raft.trigger().transfer_leader(to)).await.map_err(Error::failed)
+        Box::pin(self.ctx.raft.trigger().transfer_leader(to)).await.map_err(Error::of_raft)
     }
 
     /// Prepares for shutdown. This member will not lead again, and hands over to another voter if one is ready, so that the cluster need

@@ -309,15 +309,15 @@ impl OpenMember {
         let applier = Applier { machine: machine.clone() };
         // openraft's futures are boxed, because they are nested deeply, and count towards the compiler's recursion limit in a host.
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
-        let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
+        let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::of_raft(err)))?;
 
         // A new log gets the initial membership, unless the member joins an existing cluster. `joined` alone does not tell: with
         // `initial-cluster-state=auto`, the member that bootstraps does not derive its id either, and so has that mark too. That member is
         // recognized by `member_ids`, the ids that it has collected from all initial members.
-        let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
+        let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::of_raft)?;
         if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;
-            Box::pin(raft.initialize(members)).await.map_err(Error::failed)?;
+            Box::pin(raft.initialize(members)).await.map_err(Error::of_raft)?;
         }
 
         let options = MemberOptions {

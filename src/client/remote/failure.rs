@@ -171,7 +171,7 @@ mod tests {
             (Code::Unavailable, NOT_RECEIVED, "not executed Unavailable"),
             (Code::Unavailable, SHORT_OF_MEMORY, "not executed Unavailable"),
             (Code::Unavailable, BEHIND, "not executed Unavailable"),
-            (Code::Unavailable, "the member has failed", "unknown OutcomeUnknown"),
+            (Code::Unavailable, "a Raft operation failed: panicked", "unknown OutcomeUnknown"),
             (Code::Unknown, "etcdserver: too many requests", "final Overloaded"),
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted", "final Compacted"),
             (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", "final NoSpace"),

@@ -61,10 +61,10 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
         return Err(ineligible(reason::NOT_READY, "this server's clock differs from the others', so its certificates would not be valid"));
     }
     if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
-        return Err(Error::Failed(format!("the name of credentials has at most {NAME_BYTES_MAX} bytes, and no control characters")));
+        return Err(Error::Failed(format!("the name of credentials must have at most {NAME_BYTES_MAX} bytes, and no control characters")));
     }
     if lifetime_ms < 1000 {
-        return Err(Error::Failed("the lifetime of credentials is at least 1s".into()));
+        return Err(Error::Failed("the lifetime of credentials must be at least 1s".into()));
     }
     // `ISSUED_MAX` is below the ledger's capacity, `ENTRIES_MAX`, so that room remains for revocations.
     check_room(node, ISSUED_MAX)?;

@@ -38,7 +38,7 @@ fn translate(path: &Path, operation: &'static str, error: ::sled::Error) -> Erro
         }
         ::sled::Error::Io(e) => Error::io(operation, path, e),
         ::sled::Error::Corruption { .. } => corrupt(path, format!("sled: {error}")),
-        other => Error::Failed(format!("{operation} {}: sled: {other}", path.display())),
+        other => Error::Failed(format!("failed to {operation} {}: sled: {other}", path.display())),
     }
 }
 
