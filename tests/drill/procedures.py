@@ -122,11 +122,12 @@ def split(fleet):
     fleet.expect(fleet.guide.command(MOST, fleet.RECOVER) + "--yes", fleet[1])
     assert all(map(fleet.ledger.serves, fleet.running())), "a side takes no writes"
 
-    for machine in majority:
-        machine.type(Command("umount --lazy /mnt"))
+    # The servers must meet first. If the majority found its successor in the backup store, it would stop alone.
     fleet[1].set_reachable(majority, True)
     fleet.wait_for_problem("diverged")
     until("both sides stop their writes", lambda: not fleet.ledger.writers(time.monotonic() - 2), timeout=60)
+    for machine in majority:
+        machine.type(Command("umount --lazy /mnt"))
 
 
 # ---- Instructions in prose
