@@ -30,6 +30,9 @@ pub const CREDENTIALS_VARIABLE: &str = "BALANCER_CREDENTIALS";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long after an election the balancer may still refuse all calls: a check that began without a leader has to time out first.
+pub const RECOVERY_DELAY_MAX: Duration = CHECK_TIMEOUT.saturating_add(CHECK_INTERVAL);
+
 /// A watch stream fails after this long, with an error that a retry overcomes.
 const WATCH_AGE_MAX: Duration = Duration::from_secs(12);
 

@@ -1,7 +1,7 @@
 //! The events. Each begins with three working servers. A node that it does not [excuse](Site::excuse) must keep its leases.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use harness::{TlsClient, binary, eventually, run, until, until_some};
 use quorate::embed::config::CLIENT_PORT;
@@ -158,7 +158,9 @@ impl Site {
                 if let Some(etcd) = &self.etcd {
                     etcd.move_leader(&self.fleet, busiest).await;
                 }
+                let killed = SystemTime::now();
                 self.crash(&[busiest], etcd::TOKEN_TTL).await;
+                self.excuse_long_election(killed).await;
             }
             LoseQuorum => {
                 self.excuse(&self.hosts.clone());

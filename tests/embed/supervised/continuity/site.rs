@@ -11,8 +11,8 @@ use rand::rngs::StdRng;
 
 use super::etcd::{self, Etcd, Route};
 use super::events::{Event, FAULTS};
-use super::host;
 use super::journal::{Journal, Report};
+use super::{balancer, host};
 use crate::supervised::fleet::{healths, until_health};
 use crate::supervised::loopback::{TIMEOUT, TOKEN};
 use crate::supervised::self_restore::restore_from;
@@ -135,12 +135,17 @@ impl Site {
     ///
     /// The same holds for any election behind etcd's proxy. That sends all renewals on one stream, and its member blocks the stream for its
     /// whole request timeout if it forwards one to a leader that is gone.
-    async fn excuse_long_election(&mut self, injected: SystemTime) {
+    pub async fn excuse_long_election(&mut self, injected: SystemTime) {
         let Some(etcd) = &self.etcd else { return };
         etcd.until_healthy(&self.fleet).await;
 
         // A session renews after a third of its TTL, and gives up a quarter before the end.
-        let tolerated = if etcd.route == Route::EtcdProxy { Duration::ZERO } else { self.ttl - self.ttl / 3 - self.ttl / 4 };
+        let renewal_time = self.ttl - self.ttl / 3 - self.ttl / 4;
+        let tolerated = match etcd.route {
+            Route::EtcdProxy => Duration::ZERO,
+            Route::Balancer => renewal_time - balancer::RECOVERY_DELAY_MAX,
+            _ => renewal_time,
+        };
         if let Some(outage) = etcd::time_to_election(&self.fleet, injected).filter(|outage| *outage > tolerated) {
             println!("  etcd had no leader for {outage:.1?}, so sessions may end");
             self.add_victims(&self.hosts.clone());
