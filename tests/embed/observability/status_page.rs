@@ -178,6 +178,9 @@ async fn page_requires_the_authentication_of_its_port() {
     trio[1].kill();
     trio[2].kill();
     until_status(&metrics, &["no-quorum"], |status| column(&status["problems"], "action")[0].contains("--force-new-cluster")).await;
+    // Each port has its own cache of the status.
+    until("the client port reports the outage", async || get_with(&at, "/status", &token).contains("There is no quorum")).await;
+
     let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
     for path in ["/status", "/status.json"] {
         for wrong in ["", "made-up", "Basic !", &basic("root:"), &basic("root:pass"), &basic("other:pass:word")] {
