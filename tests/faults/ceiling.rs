@@ -19,7 +19,7 @@ use harness::pb::{
     DefragmentRequest, HashKvRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, WatchCreateRequest,
 };
 use harness::watch::Watch;
-use harness::{Client, Cluster, Member, Process, binary, eventually, http1, until_within};
+use harness::{Client, Cluster, Member, Process, binary, eventually, http1, until_logged, until_within};
 use tonic::transport::{Channel, Endpoint};
 
 const MIB: usize = 1 << 20;
@@ -164,7 +164,7 @@ async fn lagging_member_replaces_a_full_store() {
 
     cluster[followers[0]].spawn();
     until_all_have(&cluster, kept).await;
-    assert!(cluster[followers[0]].log().contains("installed a snapshot"), "{}", cluster[followers[0]].recent_log());
+    until_logged("installed a snapshot", || cluster[followers[0]].log()).await;
     finish_step(&cluster, "snapshot for a lagging member");
 }
 
@@ -333,7 +333,7 @@ async fn smaller_member_stops_the_writes_of_other_members_clients() {
 
     let keys = fill(&cluster[0], |number| put(&key(number), "value")).await;
     until_all_have(&cluster, keys).await;
-    assert!(cluster[2].log().contains("memory-ceiling leaves: raising the NOSPACE alarm"));
+    until_logged("memory-ceiling leaves: raising the NOSPACE alarm", || cluster[2].log()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -138,7 +138,7 @@ async fn member_that_cannot_apply_an_entry_makes_room_for_its_repair() {
     fs::write(disk.join("ballast"), vec![1; (space.f_bavail * space.f_frsize) as usize - (42 << 20)]).unwrap();
 
     fail_to_apply(&cluster[0]).await;
-    assert!(cluster[0].log().contains("removing the state"));
+    until_logged("removing the state", || cluster[0].log()).await;
     assert_recovers(&cluster).await;
     assert_values(&cluster[0]).await;
 }
@@ -216,7 +216,7 @@ async fn members_that_all_halt_recover_once_one_disk_does() {
 
     of_leader.iter().for_each(|(path, at)| flip(path, *at));
     assert_recovers(&cluster).await;
-    assert!(cluster[leader].log().contains("was reloaded"));
+    until_logged("was reloaded", || cluster[leader].log()).await;
     for member in cluster.iter() {
         assert_values(member).await;
         assert_eq!(member.client().get("first").await.unwrap(), Some("1".into()));
@@ -372,7 +372,7 @@ async fn run(kind: &str, seed: u64) {
         () = load(&cluster, || is_read && is_damaged.get()) => {}
     }
 
-    assert!(victim.log().contains("damaged"));
+    until_logged("damaged", || victim.log()).await;
     assert_recovers(&cluster).await;
     assert_values(victim).await;
     assert_eq!(rebuilds(&cluster[1]) + rebuilds(&cluster[2]), 0);

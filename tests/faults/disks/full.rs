@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use harness::pb::request_op::Request;
 use harness::pb::{LeaseRevokeRequest, PutRequest, RequestOp};
-use harness::{Cluster, Member, TIMEOUT, binary, build, disk, eventually, until};
+use harness::{Cluster, Member, TIMEOUT, binary, build, disk, eventually, until, until_logged};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tonic::Status;
@@ -133,7 +133,7 @@ async fn puts_stop_with_the_second_full_disk_and_the_first_fetches_a_new_state()
     compact(&cluster).await;
     assert_recovers(&cluster).await;
     // It removes its state first, unless purging its log has made room for a snapshot from the leader.
-    assert!(cluster[0].log().contains("the state was replaced"));
+    until_logged("the state was replaced", || cluster[0].log()).await;
     assert!(!cluster[1].log().contains("removing the state"));
 }
 
@@ -163,7 +163,7 @@ async fn full_follower_removes_its_state_once_the_others_have_compacted() {
 
     compact(&cluster).await;
     assert_recovers(&cluster).await;
-    assert!(cluster[0].log().contains("removing the state"));
+    until_logged("removing the state", || cluster[0].log()).await;
     assert_eq!(rebuilds(&cluster[0]), 1);
 }
 
