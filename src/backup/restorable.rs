@@ -1,12 +1,13 @@
 //! One reader for the sources of a restore: a backup, or etcd's snapshot or data directory.
 
 use std::io::BufReader;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use super::format::{BackupSource, reader};
 use super::location::open;
 use crate::config::RestoreOptions;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::etcd_data::EtcdSnapshot;
 use crate::state::snapshot::{Decoder, Item, Summary};
 use crate::storage::bolt;
@@ -25,7 +26,14 @@ impl Restorable {
         if file.is_dir() || bolt::is_bolt(file) {
             return EtcdSnapshot::open(file, !options.skip_hash_check).map(|snapshot| Restorable::Etcd(Box::new(snapshot)));
         }
-        Ok(Restorable::Backup(Box::new(reader(open(file, options)?, file)?)))
+
+        match reader(open(file, options)?, file) {
+            // etcd's format needs random access, so `is_bolt` cannot recognise it in a pipe.
+            Err(Error::Format { path, what }) if file.metadata().is_ok_and(|found| found.file_type().is_fifo()) => {
+                Err(Error::Format { path, what: format!("{what}; a snapshot in etcd's format cannot be read from a pipe") })
+            }
+            backup => Ok(Restorable::Backup(Box::new(backup?))),
+        }
     }
 
     /// The newest revision in the source.

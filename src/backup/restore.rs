@@ -681,8 +681,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a backup");
         let data_dir = dir.path().join("data");
-        let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };
-        snapshot::write(&header, [], &mut fs::File::create(&file).unwrap(), &file).unwrap();
+        fs::write(&file, empty_backup()).unwrap();
         let first = files::lock_dir_itself(&data_dir).unwrap();
         let working = data_dir.join(RESTORING).join(MEMBER);
         fs::create_dir_all(&working).unwrap();
@@ -691,6 +690,44 @@ mod tests {
         drop(first);
         restore(&file, &RestoreOptions::new(&data_dir)).unwrap();
         assert!(!working.exists() && data_dir.join(MEMBER).exists());
+    }
+
+    fn empty_backup() -> Vec<u8> {
+        let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };
+        let mut bytes = Vec::new();
+        snapshot::write(&header, [], &mut bytes, Path::new("a backup")).unwrap();
+        bytes
+    }
+
+    #[test]
+    fn failed_restore_removes_only_the_directories_that_it_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a backup");
+        let backup = empty_backup();
+        fs::write(&file, &backup[..backup.len() - 1]).unwrap();
+        let existing = dir.path().join("existing");
+        fs::create_dir(&existing).unwrap();
+
+        let refused = restore(&file, &RestoreOptions::new(existing.join("parent/data")));
+        assert!(matches!(refused, Err(Error::Corrupt { .. })), "{refused:?}");
+        assert_eq!(fs::read_dir(&existing).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn named_pipe_restores_a_backup_and_explains_other_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("pipe");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let restore_piped = |content: &[u8]| {
+            std::thread::scope(|scope| {
+                scope.spawn(|| fs::write(&pipe, content).unwrap());
+                restore(&pipe, &RestoreOptions::new(dir.path().join("data")))
+            })
+        };
+
+        let refusal = restore_piped(&[0; 100]).unwrap_err().to_string();
+        assert!(refusal.ends_with("not a snapshot; a snapshot in etcd's format cannot be read from a pipe"), "{refusal}");
+        assert_eq!(restore_piped(&empty_backup()).unwrap().from_cluster_id, 7);
     }
 
     #[test]

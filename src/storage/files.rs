@@ -137,15 +137,25 @@ pub(crate) fn parent_of(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// The directories that [`make_dir`] would create, deepest first.
+pub(crate) fn missing_dirs(dir: &Path) -> Vec<&Path> {
+    dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect()
+}
+
+/// Removes those of `dirs` that are empty, in order. Failures are ignored.
+pub(crate) fn remove_empty_dirs(dirs: &[&Path]) {
+    dirs.iter().for_each(|dir| drop(fs::remove_dir(dir)));
+}
+
 /// Creates a directory and its missing parents (mode 0700), durably.
 pub(crate) fn make_dir(dir: &Path) -> Result<()> {
-    let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
+    let missing = missing_dirs(dir);
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
     missing.iter().try_for_each(|made| sync_dir(parent_of(made))).inspect_err(|error| {
         // The caller retries if the process was short of descriptors. Remove the unsynced directories, or the retry would find them and
         // skip the sync.
         if error.is_shortage() {
-            missing.iter().for_each(|made| drop(fs::remove_dir(made)));
+            remove_empty_dirs(&missing);
         }
     })
 }

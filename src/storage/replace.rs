@@ -65,7 +65,7 @@ pub(crate) fn replace_member<T>(
     // A link or a mount point cannot be renamed, so the new member is written inside it.
     let is_fixed = member.exists() && (member.is_symlink() || files::is_mount_point(&member));
     let working = if is_fixed { &member } else { data_dir }.join(RESTORING);
-    let is_new = !data_dir.exists();
+    let created = files::missing_dirs(data_dir);
     let wal_dir = separate_log(data_dir, wal_dir)?;
 
     // Only one restore at a time may create and remove files here.
@@ -93,9 +93,8 @@ pub(crate) fn replace_member<T>(
     replaced.inspect_err(|_| {
         // If the removal fails, the next restore removes the directory.
         let _ = fs::remove_dir_all(&working);
-        if is_new {
-            let _ = fs::remove_dir(data_dir);
-        }
+        // Leave no parents either: if they belong to root, the next restore would take root for the service's user.
+        files::remove_empty_dirs(&created);
     })
 }
 

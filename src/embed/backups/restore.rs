@@ -49,7 +49,7 @@ use crate::error::{Error, Result};
 use crate::proto::node::{Origin, RecordFile, RestoreSource};
 use crate::recovery::server_dir::ServerDir;
 use crate::runtime::environment;
-use crate::storage::files::lock_dir;
+use crate::storage::files::{self, lock_dir};
 use crate::storage::replace::{Parts, RESTORING};
 use crate::telemetry::status::unix_ms;
 use crate::util::shortage::if_usable;
@@ -109,7 +109,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
 
     // If root runs the restore, `owner` hands the new files to the user who owns the directory, so that the service can use them.
     // `lock_dir` may create the directory, its parents and `LOCK`, so these are handed over first.
-    let is_new = !data_dir.exists();
+    let created = files::missing_dirs(data_dir);
     let owner = Owner::of(data_dir);
     let _node_lock = lock_dir(data_dir)?;
     owner.give_created();
@@ -147,9 +147,9 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     };
     let restored = build_and_swap().inspect_err(|_| {
         discard_staged(data_dir);
-        if is_new {
+        if !created.is_empty() {
             let _ = fs::remove_file(data_dir.join("LOCK"));
-            let _ = fs::remove_dir(data_dir);
+            files::remove_empty_dirs(&created);
         }
     })?;
 
@@ -480,10 +480,10 @@ mod tests {
     fn failed_restore_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("no backup");
-        let data_dir = dir.path().join("data");
+        let data_dir = dir.path().join("parent/data");
         fs::write(&file, "no backup").unwrap();
         restore(&file, &config(&data_dir), 0).unwrap_err();
-        assert!(!data_dir.exists());
+        assert_eq!(names(dir.path()), ["no backup"]);
         let etcd = EmbedConfig { backend: Backend::Etcd, addr: vec!["http://127.0.0.1:1".parse().unwrap()], ..EmbedConfig::default() };
         assert!(matches!(restore(&file, &etcd, 0), Err(Error::Config(what)) if what.contains("KV_BACKEND")));
         // The system resolves this name to loopback, without a name server.

@@ -51,9 +51,8 @@ impl<R: Read> Decoder<R> {
 
     fn open(source: R, path: &Path, is_transfer: bool) -> Result<Self> {
         let mut frames = FrameReader { source, path: path.to_owned(), offset: 0, sequence: 0, sha: Some(Sha256::new()) };
-        let mut magic = [0; MAGIC.len()];
-        frames.fill(&mut magic)?;
-        if magic != MAGIC {
+        // If the stream ends within the magic number, reading the first frame reports that.
+        if !MAGIC.starts_with(&frames.read_up_to(MAGIC.len())?) {
             return Err(Error::Format { path: frames.path, what: "the file is not a snapshot".into() });
         }
 

@@ -343,8 +343,10 @@ fn file_round_trip_and_errors() {
     file.write_all(b"x").unwrap();
     let error = verify(&path).unwrap_err().to_string();
     assert_eq!(error, format!("{} is damaged at byte {}: unexpected data after the end of the snapshot", path.display(), written.size));
-    std::fs::write(&path, b"GIF89a, surely").unwrap();
-    assert_eq!(verify(&path).unwrap_err().to_string(), format!("{}: the file is not a snapshot", path.display()));
+    for other in ["GIF89a, surely", "no\n"] {
+        std::fs::write(&path, other).unwrap();
+        assert_eq!(verify(&path).unwrap_err().to_string(), format!("{}: the file is not a snapshot", path.display()));
+    }
     assert!(matches!(verify(&folder.path().join("none")), Err(Error::Io { what: "open", .. })));
     struct Full;
     impl Write for Full {

@@ -70,7 +70,8 @@ pub(crate) struct Cursor {
 
 /// Whether a file starts with bbolt's magic number, in either byte order.
 pub(crate) fn is_bolt(path: &Path) -> bool {
-    File::open(path).is_ok_and(|file| [Some(MAGIC), Some(MAGIC.swap_bytes())].contains(&magic(&file)))
+    // Opening and closing a named pipe would end its writer.
+    path.is_file() && File::open(path).is_ok_and(|file| [Some(MAGIC), Some(MAGIC.swap_bytes())].contains(&magic(&file)))
 }
 
 fn magic(file: &File) -> Option<u32> {
