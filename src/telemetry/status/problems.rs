@@ -223,8 +223,8 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
                     "Start or add the missing members. If they have left on purpose, correct `--initial-cluster` (docs/clusters.md)."
                 }
                 _ => {
-                    "Start the servers that are down, or promote clients as described. While this warning lasts, restarting a server \
-                     may cost the quorum: `quorate node wait` waits for its end."
+                    "Start the missing servers if they are down. Otherwise promote clients, or add nodes if there are too few. While this \
+                     warning lasts, restarting a server may cost the quorum: `quorate node wait` waits for its end."
                 }
             };
             warning(id, "The cluster tolerates fewer failures than it should", detail, action)
