@@ -9,7 +9,7 @@ use super::location::open;
 use crate::config::RestoreOptions;
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdSnapshot;
-use crate::state::snapshot::{Decoder, Item, Summary};
+use crate::state::snapshot::{Decoder, Item, NOT_A_SNAPSHOT, Summary};
 use crate::storage::bolt;
 
 /// A source to restore from. It yields metadata first, then the history. Items are unverified until all have been read.
@@ -29,7 +29,7 @@ impl Restorable {
 
         match reader(open(file, options)?, file) {
             // etcd's format needs random access, so `is_bolt` cannot recognise it in a pipe.
-            Err(Error::Format { path, what }) if file.metadata().is_ok_and(|found| found.file_type().is_fifo()) => {
+            Err(Error::Format { path, what }) if what == NOT_A_SNAPSHOT && is_pipe(file) => {
                 Err(Error::Format { path, what: format!("{what}; a snapshot in etcd's format cannot be read from a pipe") })
             }
             backup => Ok(Restorable::Backup(Box::new(backup?))),
@@ -63,4 +63,8 @@ impl Restorable {
             Restorable::Etcd(snapshot) => snapshot.finish(),
         }
     }
+}
+
+fn is_pipe(file: &Path) -> bool {
+    file.metadata().is_ok_and(|found| found.file_type().is_fifo())
 }

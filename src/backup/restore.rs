@@ -708,26 +708,31 @@ mod tests {
         let existing = dir.path().join("existing");
         fs::create_dir(&existing).unwrap();
 
-        let refused = restore(&file, &RestoreOptions::new(existing.join("parent/data")));
-        assert!(matches!(refused, Err(Error::Corrupt { .. })), "{refused:?}");
-        assert_eq!(fs::read_dir(&existing).unwrap().count(), 0);
+        for wal_dir in [None, Some("parent/logs/wal"), Some("parent/data/wal")] {
+            let options =
+                RestoreOptions { wal_dir: wal_dir.map(|wal| existing.join(wal)), ..RestoreOptions::new(existing.join("parent/data")) };
+            let refused = restore(&file, &options);
+            assert!(matches!(refused, Err(Error::Corrupt { .. })), "{refused:?}");
+            assert_eq!(fs::read_dir(&existing).unwrap().count(), 0, "{wal_dir:?}");
+        }
     }
 
     #[test]
     fn named_pipe_restores_a_backup_and_explains_other_content() {
-        let dir = tempfile::tempdir().unwrap();
-        let pipe = dir.path().join("pipe");
-        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-        let restore_piped = |content: &[u8]| {
-            std::thread::scope(|scope| {
-                scope.spawn(|| fs::write(&pipe, content).unwrap());
-                restore(&pipe, &RestoreOptions::new(dir.path().join("data")))
-            })
+        let restore_piped = |content: Vec<u8>| {
+            let dir = tempfile::tempdir().unwrap();
+            let pipe = dir.path().join("pipe");
+            assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+
+            // The writer is not joined, because it blocks for ever if the restore does not open the pipe.
+            let path = pipe.clone();
+            std::thread::spawn(move || fs::write(path, content));
+            restore(&pipe, &RestoreOptions::new(dir.path().join("data")))
         };
 
-        let refusal = restore_piped(&[0; 100]).unwrap_err().to_string();
+        let refusal = restore_piped(vec![0; 100]).unwrap_err().to_string();
         assert!(refusal.ends_with("not a snapshot; a snapshot in etcd's format cannot be read from a pipe"), "{refusal}");
-        assert_eq!(restore_piped(&empty_backup()).unwrap().from_cluster_id, 7);
+        assert_eq!(restore_piped(empty_backup()).unwrap().from_cluster_id, 7);
     }
 
     #[test]

@@ -123,6 +123,9 @@ const _: () = assert!(crate::config::REQUEST_BYTES_MAX + 1024 <= ITEM_MAX);
 /// Items share a frame as long as its payload stays within this many bytes. A larger item gets a frame of its own.
 const FRAME_MAX: usize = 64 << 10;
 
+/// The error text for a file that does not start with `MAGIC`.
+pub(crate) const NOT_A_SNAPSHOT: &str = "the file is not a snapshot";
+
 const MAGIC: [u8; 8] = *b"\x89QSNAP\r\n";
 const FORMAT: u32 = 1;
 const FORMAT_WITHOUT_SHA: u32 = 0x8000_0001;

@@ -65,8 +65,8 @@ pub(crate) fn replace_member<T>(
     // A link or a mount point cannot be renamed, so the new member is written inside it.
     let is_fixed = member.exists() && (member.is_symlink() || files::is_mount_point(&member));
     let working = if is_fixed { &member } else { data_dir }.join(RESTORING);
-    let created = files::missing_dirs(data_dir);
     let wal_dir = separate_log(data_dir, wal_dir)?;
+    let created: Vec<&Path> = wal_dir.into_iter().chain([data_dir]).flat_map(files::missing_dirs).collect();
 
     // Only one restore at a time may create and remove files here.
     let _restore_lock = files::lock_dir_itself(data_dir)?;
@@ -93,7 +93,7 @@ pub(crate) fn replace_member<T>(
     replaced.inspect_err(|_| {
         // If the removal fails, the next restore removes the directory.
         let _ = fs::remove_dir_all(&working);
-        // Leave no parents either: if they belong to root, the next restore would take root for the service's user.
+        // If root's new directories stayed, the next restore would take root for the service's user.
         files::remove_empty_dirs(&created);
     })
 }

@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes};
 
 use super::{
     BLOCK, END_LEN, FORMAT, FORMAT_WITHOUT_SHA, FRAME_HEAD, FRAME_MAX, HEADER_FIXED, Header, ITEM_MAX, Item, ItemChecker, MAGIC, META_HEAD,
-    RECORD_HEAD, SHA_LEN, Summary, VERSION_MAX, frame_head, kind, tag,
+    NOT_A_SNAPSHOT, RECORD_HEAD, SHA_LEN, Summary, VERSION_MAX, frame_head, kind, tag,
 };
 use crate::error::{Error, Result};
 use crate::util::checksum::Sha256;
@@ -53,7 +53,7 @@ impl<R: Read> Decoder<R> {
         let mut frames = FrameReader { source, path: path.to_owned(), offset: 0, sequence: 0, sha: Some(Sha256::new()) };
         // If the stream ends within the magic number, reading the first frame reports that.
         if !MAGIC.starts_with(&frames.read_up_to(MAGIC.len())?) {
-            return Err(Error::Format { path: frames.path, what: "the file is not a snapshot".into() });
+            return Err(Error::Format { path: frames.path, what: NOT_A_SNAPSHOT.into() });
         }
 
         let (found, mut payload) = frames.next()?;
