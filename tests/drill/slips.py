@@ -11,6 +11,11 @@ def second_disaster(fleet, _machines):
     fleet.lose([machine for machine in fleet.remaining() if machine.has_data()][:1] or fleet.remaining()[:1])
 
 
+def add_machine(fleet, _machines):
+    """Starts a new machine with the settings that the others have."""
+    fleet.start([fleet[max(fleet.machines) + 1]])
+
+
 def of_step(step):
     """Yields the name of each slip, and the steps that take this one's place."""
     yield "left-out", []
@@ -43,6 +48,10 @@ def slips(procedure):
             yield f"{step.name}-while-serving", replace(procedure, disaster=None, steps=[*looks, step])
         if after or len(steps) == 1:
             yield f"{step.name}-then-disaster", replace(procedure, steps=[*before, step, Step("disaster", second_disaster)])
+
+    # The fleet grows before the work that the guide leaves for later, such as a new `JOIN`.
+    if procedure.later:
+        yield "then-new-machine", replace(procedure, steps=[*steps, Step("add", add_machine)])
 
     # The operator takes the trouble of one machine for that of the cluster.
     local = [replace(step, on=(1,)) for step in steps if 1 in step.on]
