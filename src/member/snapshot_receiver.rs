@@ -193,10 +193,15 @@ impl SnapshotReceiver {
         });
         let file = Arc::new(file.await?.inspect_err(|err| self.ctx.counters().shortage().record(err))?);
 
-        let transfer = self.ctx.counters().peers.get(self.ctx.leadership.leader()).map(|leader| leader.begin_receiving());
+        let transfer = self.begin_transfer(self.ctx.leadership.leader());
         tracing::info!(id = %format_args!("{:x}", request.id), term = request.term, "receiving a snapshot from the leader");
         let progress = Progress::Receiving { file, transfer };
         Ok(IncomingSnapshot { id: request.id, term: request.term, have: 0, last_chunk: Instant::now(), progress })
+    }
+
+    /// Records the start of a transfer in the metrics, if `sender` is another member.
+    fn begin_transfer(&self, sender: u64) -> Option<Transfer> {
+        self.ctx.counters().peers.get(sender).map(|peer| peer.begin_receiving())
     }
 
     /// Installs the received snapshot, or reports that the installation is still pending.
@@ -219,7 +224,8 @@ impl SnapshotReceiver {
                     let (Some(vote), Some(last)) = (request.vote, request.last) else {
                         return answer(Outcome::Refused("the request lacks the leader's vote or the last entry".into()));
                     };
-                    if let Some(transfer) = transfer.take() {
+                    // The first chunk may have arrived before this member knew its leader. The vote names the sender.
+                    if let Some(transfer) = transfer.take().or_else(|| self.begin_transfer(vote.node)) {
                         transfer.done();
                     }
 
@@ -354,6 +360,22 @@ mod tests {
 
         let response = receiver.install(InstallSnapshotRequest { id: 1, size: 5, vote: None, last: None }).await.unwrap();
         assert_eq!(response.outcome, Some(Outcome::Refused("the request lacks the leader's vote or the last entry".into())));
+    }
+
+    #[tokio::test]
+    async fn snapshot_is_counted_if_it_begins_before_its_sender_is_known() {
+        // The leader knows of no other leader, like a member that has just restarted.
+        let (cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        let receiver = &members[0].snapshot_receiver;
+        receiver.put(chunk(0)).await.unwrap();
+
+        let sender = members[1].ctx.id();
+        let vote = Some(VoteMessage { term: 1, node: sender, committed: true });
+        receiver.install(InstallSnapshotRequest { id: 1, size: 5, vote, last: Some(Default::default()) }).await.unwrap();
+
+        let series = format!("etcd_network_snapshot_receive_success{{From=\"{sender:x}\"}} 1");
+        let metrics = harness::raw::http_get(&cluster.endpoints()[0].to_string(), "/metrics").unwrap();
+        assert!(metrics.contains(&series), "{metrics}");
     }
 
     #[tokio::test]
