@@ -215,7 +215,8 @@ async fn members_stop_restart_and_transfer_leadership() {
     assert_eq!(cluster.move_leader(Some(2)).await.unwrap(), 2);
     cluster.stop_member(2).await.unwrap();
     assert_eq!(plain(&cluster, 2).get("key").await.unwrap_err().code(), Code::Unavailable);
-    // Once the log is purged, the member needs a snapshot.
+    // The small put goes into the first segment of the log. Once that segment is purged, the member needs a snapshot.
+    plain(&cluster, 0).put("key", "").await.unwrap();
     for _ in 0..3 {
         plain(&cluster, 0).put("key", vec![0; 1 << 20]).await.unwrap();
     }

@@ -240,5 +240,5 @@ async fn member_add_succeeds_at_once_or_logs_absent_members() {
     trio[leader].kill();
     let mut cluster = trio[last].clients().await.cluster;
     until("a refusal", async || cluster.member_add(add.clone()).await.unwrap_err().message() == unhealthy).await;
-    assert!(is_logged(&trio, last, &[refused, id.as_str(), leader_id.as_str()]));
+    until("the logged refusal", async || is_logged(&trio, last, &[refused, id.as_str(), leader_id.as_str()])).await;
 }
