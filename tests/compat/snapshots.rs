@@ -2,10 +2,11 @@
 //!
 //! `QUORATE_SNAPSHOT_SEEDS` sets the number of random histories (default 2); `QUORATE_SNAPSHOT_SEED` runs only the history with that seed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use harness::etcd_tools::etcdctl;
 use harness::moving::{compare, content, moved, run};
 use harness::pb::auth_client::AuthClient;
@@ -87,6 +88,25 @@ async fn snapshots_round_trip_through_etcd() {
             compare(seed, &format!("step {step}, into {into:?}"), &expected, &content(&member).await);
         }
     }
+}
+
+/// The leases take several steps of the snapshot's writer.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn many_leases_move_to_etcd() {
+    const LEASES: i64 = 12_000;
+    let reference = harness::reference();
+    let member = Member::start(Kind::subject(), &[]).await;
+    let client = member.clients().await.lease;
+    let grants = stream::iter(1..=LEASES).map(|id| {
+        let mut client = client.clone();
+        async move { client.lease_grant(LeaseGrantRequest { id, ttl: 90_000 }).await.unwrap() }
+    });
+    grants.buffer_unordered(100).count().await;
+
+    let etcd = moved(&reference, &member, Kind::Etcd(reference.etcd.clone())).await;
+    let leases = etcd.clients().await.lease.lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
+    assert!(leases.iter().map(|lease| lease.id).collect::<BTreeSet<_>>().into_iter().eq(1..=LEASES), "{} leases", leases.len());
 }
 
 /// `etcdutl` 3.5 has no `hashkv`, so the test also queries an etcd restored from the file, which works with every release.

@@ -98,3 +98,16 @@ impl Fitness {
         is_quorum(&stored.voter_ids().filter(is_counted).collect(), stored.membership().get_joint_config())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+
+    #[test]
+    fn nested_txn_needs_space_only_if_it_has_a_put() {
+        let nested = |inner: TxnRequest| needs_space(&Command::of(Op::Txn(TxnRequest::new().then(inner))));
+        assert!(nested(TxnRequest::new().then(PutRequest::new("key", ""))));
+        assert!(!nested(TxnRequest::new().then(DeleteRangeRequest::key("key"))));
+    }
+}

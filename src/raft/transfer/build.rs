@@ -319,6 +319,20 @@ pub(in crate::raft) mod tests {
         assert_eq!(again.installed(), Some(last));
     }
 
+    #[test]
+    fn snapshot_transfers_metadata_that_takes_several_steps() {
+        let [from, to, file] = [tempdir(), tempdir(), tempdir()];
+        let sender = open(from.path());
+        let receiver = open(to.path());
+        populate(&sender);
+        apply(&sender, [commands((100..20_000).map(|id| Op::LeaseGrant(LeaseGrantRequest { id, ttl: 100 })))]);
+
+        let file = file.path().join("incoming");
+        let last = written(&sender, &file);
+        receiver.replace(built(&receiver, &file, last).unwrap());
+        assert!(seen(&receiver) == seen(&sender));
+    }
+
     /// The fetched state may be older than the paused one, behind Raft, level with it, or ahead of it.
     #[tokio::test]
     async fn each_entry_is_applied_once_wherever_a_fetched_state_ends() {

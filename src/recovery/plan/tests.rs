@@ -120,6 +120,20 @@ fn terms_of_an_abandoned_timeline_do_not_outrank_the_survivor() {
 }
 
 #[test]
+fn sides_on_hosts_with_the_same_name_can_each_be_kept() {
+    let old = Replica::bootstrap(1);
+    let replicas = [old.restore(2, Consent::None, &[]).append(2, true), old.append(2, true)];
+    let found = [0, 1].map(|id| Participant { name: "localhost".into(), ..participant(id, &replicas[id], FORMS[1]) });
+    assert!(matches!(plan(&found, Some("localhost")), Err(Refusal::Name(why)) if why.contains("is on several sides")));
+
+    let sides = plan(&found, None).unwrap().sides;
+    assert_eq!(sides.len(), 2);
+    for side in sides {
+        assert_eq!(plan(&found, Some(&side.name)).unwrap().choice.unwrap().side.head.holder, side.head.holder);
+    }
+}
+
+#[test]
 fn rival_that_is_out_of_reach_needs_a_choice_and_cannot_be_kept() {
     let old = Replica::bootstrap(1);
     let mut server = participant(0, &old.restore(2, Consent::None, &[]), FORMS[1]);

@@ -479,6 +479,25 @@ fn compaction_waits_for_a_hash_or_aborts_it() {
     }
 }
 
+/// The hash at an old revision depends on whether any key existed then. The search for one takes several steps here.
+#[test]
+fn hash_of_a_revision_is_unchanged_by_many_later_keys() {
+    let store = open(&Arc::new(Mem::new()));
+    let write = |keys: &[String]| {
+        let mut writer = store.begin();
+        keys.iter().for_each(|key| writer.put(&key.clone().into(), &Bytes::new(), 0));
+        writer.finish().unwrap();
+        store.history().commit(Bytes::new());
+    };
+    (0..3).for_each(|_| write(&["z".into()]));
+    let at = store.revision();
+    store.compact(at - 1).unwrap();
+    let expected = store.hash(at).unwrap().hash;
+
+    write(&(0..2 * STEP_KEYS).map(|number| format!("k{number}")).collect::<Vec<_>>());
+    assert_eq!(store.hash(at).unwrap().hash, expected);
+}
+
 #[test]
 fn hash_step_is_bounded_in_bytes() {
     let store = open(&Arc::new(Mem::new()));

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 
 use super::{files, flip, places};
 
-/// The puts of revisions 3 to 8, with the sizes of their values. Revision 2 has the key `ready`.
-const PUTS: [(&str, usize); 6] = [("a", 1500), ("b", 1500), ("c", 40_000), ("b", 1500), ("d", 1500), ("e", 1500)];
+/// The puts of revisions 3 to 8, with the sizes of their values. Revision 2 has the key `ready`. The last two values together exceed
+/// a batch of the salvage.
+const PUTS: [(&str, usize); 6] = [("a", 1500), ("b", 1500), ("c", 40_000), ("b", 1500), ("d", 1_100_000), ("e", 1_100_000)];
 
 fn mark(revision: usize) -> String {
     format!("value of revision {revision}")
@@ -41,9 +42,14 @@ async fn stopped_member() -> Cluster {
 
 /// Runs `inspect --save`. Returns its report, and the pairs that a restore of the saved file yields.
 async fn inspect(member: &Member, flags: &[&str]) -> (Value, BTreeMap<Bytes, Bytes>) {
+    inspect_with(Command::new(binary()), member, flags).await
+}
+
+/// As [`inspect`], with the command that starts the binary.
+async fn inspect_with(mut quorate: Command, member: &Member, flags: &[&str]) -> (Value, BTreeMap<Bytes, Bytes>) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("saved");
-    let run = Command::new(binary()).args(["inspect", "--json", "--save"]).args([&file, member.data_dir()]).args(flags).output().unwrap();
+    let run = quorate.args(["inspect", "--json", "--save"]).args([&file, member.data_dir()]).args(flags).output().unwrap();
     let report = serde_json::from_slice(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
     if !file.exists() {
         return (report, BTreeMap::new());
@@ -102,6 +108,25 @@ async fn report_names_the_keys_that_a_lost_record_may_affect() {
     assert!(member.try_launch().await.unwrap_err().log.contains("--save FILE --salvage"));
     let (unasked, _) = inspect(member, &[]).await;
     assert_eq!(unasked["saved"], Value::Null);
+}
+
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn unreadable_page_costs_only_its_record() {
+    let cluster = stopped_member().await;
+    let member = &cluster[0];
+    // The page lies within the value of revision 7, which is far longer than the offset.
+    let (path, at) = places(member, "/values-", &mark(7)).remove(0);
+    let page = at / 4096 + 3;
+
+    // Copying the file as a whole fails. It is then read page by page, and the read of this page fails.
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-o", "/dev/null", "-P"]).arg(&path);
+    strace.args(["-e", "inject=copy_file_range:error=EIO", "-e", &format!("inject=pread64:error=EIO:when={page}")]).arg(binary());
+    let (report, saved) = inspect_with(strace, member, &["--salvage"]).await;
+
+    assert_eq!(report["salvage"]["lost_revisions"], json!([{ "first": 7, "last": 7 }]), "{report}");
+    assert!(saved == pairs(&[3, 5, 6, 8]), "{:?}", saved.keys());
 }
 
 #[tokio::test]

@@ -146,6 +146,20 @@ fn unwatched_values_are_not_read_in_full() {
     assert!((119..220).contains(&all), "{all} reads in total");
 }
 
+#[test]
+fn key_beyond_the_first_chunk_of_its_record_is_replayed() {
+    let (_, store, hub) = furnished(WatchLimits { lookup_entries: 0, ..LIMITS });
+    let long_key = |last| "k".repeat(40_000) + last;
+    for last in ["a", "b", "a"] {
+        put(&store, &hub, [long_key(last)], &Bytes::new());
+    }
+    store.history().sync().unwrap();
+
+    let mut session = Session::new(hub.clone(), store.clone());
+    session.create(&from(2, watch(long_key("a"), "")));
+    assert_eq!(drain(&mut session), [(0, 2)].into());
+}
+
 /// Covers publishing, canceling and creating watches while a step is in flight, and a step that is dropped without running.
 #[test]
 fn polling_thread_does_not_read_history() {
@@ -386,10 +400,12 @@ fn large_revision_has_the_bytes_of_a_collected_one() {
     (0..300).for_each(|number| writer.delete(&format!("k{number}").into()));
     hub.publish(&writer.finish().unwrap());
 
-    for (prev_kv, filters, expected) in [(false, vec![], 3), (true, vec![], 3), (true, vec![0], 1)] {
+    for (prev_kv, filters, end, expected) in
+        [(false, vec![], "k3", 3), (true, vec![], "k3", 3), (true, vec![0], "k3", 1), (false, vec![], "\0", 3)]
+    {
         let mut sessions = [Session::new(hub.clone(), store.clone()), encoding_session(&store, &hub)];
         let [collected, streamed] = sessions.each_mut().map(|session| {
-            session.create(&WatchCreateRequest { prev_kv, filters: filters.clone(), ..from(1, watch("k1".into(), "k3")) });
+            session.create(&WatchCreateRequest { prev_kv, filters: filters.clone(), ..from(1, watch("k1".into(), end)) });
             encoded_events(session)
         });
         assert_eq!((collected.1, streamed.1), (0, expected));
