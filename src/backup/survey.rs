@@ -195,8 +195,9 @@ impl StoreSurvey {
             Finding::Wait(reason) => reason,
             _ if has_running_cluster => format!(
                 "cluster {:x} was seen writing to the backup store {}, and may still run without these machines, so they do not restore \
-                 it. To join it, a node needs its addresses in `JOIN`. For a separate cluster, use another store. If the machines are \
-                 meant to take its place, stop one, and run `quorate restore STORE --latest` there, for a node with `--node --rejoin`",
+                 it. To join that cluster, list its running machines in `JOIN` (nodes) or `--initial-cluster` (standalone members), and \
+                 restart. For a separate cluster, use another store. If these machines are meant to take its place, stop one, and run \
+                 `quorate restore STORE --latest` there, for a node with `--node --rejoin`",
                 self.seen_running,
                 store.display()
             ),

@@ -93,7 +93,7 @@ pub(crate) fn replace_member<T>(
     replaced.inspect_err(|_| {
         // If the removal fails, the next restore removes the directory.
         let _ = fs::remove_dir_all(&working);
-        // If root's new directories stayed, the next restore would take root for the service's user.
+        // Remove new directories too: they may belong to root, and the next restore gives its files the same owner.
         files::remove_empty_dirs(&created);
     })
 }

@@ -181,7 +181,7 @@ class Operator:
             if serving := fleet.ledger.writers(time.monotonic() - 3):
                 yield "Stop the other cluster's nodes, move their data", partial(self.start_empty, fleet.strays(serving))
             if fleet.gone:
-                yield "Set `JOIN` to nodes that exist|its addresses in `JOIN`|how the cluster is found", fleet.update_join
+                yield "Set `JOIN` to nodes that exist|list its running machines in `JOIN`|how the cluster is found", fleet.update_join
         if isinstance(fleet, PlainMembers):
             for survivor in [member for member in fleet.running() if fleet.ledger.read(member, serializable=True)][:1]:
                 yield "start the remaining member with `--force-new-cluster`", partial(fleet.force, survivor)

@@ -223,8 +223,9 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
                     "Start or add the missing members. If they have left on purpose, correct `--initial-cluster` (docs/clusters.md)."
                 }
                 _ => {
-                    "Start the missing servers if they are down. Otherwise promote clients, or add nodes if there are too few. While this \
-                     warning lasts, restarting a server may cost the quorum: `quorate node wait` waits for its end."
+                    "Start the missing servers if they are down. Otherwise act on the reason, and add nodes if too few clients can be \
+                     promoted. While this warning lasts, restarting a server may cost the quorum: `quorate node wait` waits for its \
+                     end."
                 }
             };
             warning(id, "The cluster tolerates fewer failures than it should", detail, action)
