@@ -157,6 +157,10 @@ impl SnapshotReceiver {
 
         let Some(incoming) = slot.as_mut() else { return refused("there is no snapshot".into()) };
         incoming.last_chunk = Instant::now();
+        // The metrics need the sender. A member that has just restarted may get the first chunks before it knows its leader.
+        if let Progress::Receiving { transfer: transfer @ None, .. } = &mut incoming.progress {
+            *transfer = self.begin_transfer(self.ctx.leadership.leader());
+        }
 
         // Only the next chunk is stored. Any other request is only told how many bytes have arrived.
         let file = match &incoming.progress {
@@ -193,9 +197,8 @@ impl SnapshotReceiver {
         });
         let file = Arc::new(file.await?.inspect_err(|err| self.ctx.counters().shortage().record(err))?);
 
-        let transfer = self.begin_transfer(self.ctx.leadership.leader());
         tracing::info!(id = %format_args!("{:x}", request.id), term = request.term, "receiving a snapshot from the leader");
-        let progress = Progress::Receiving { file, transfer };
+        let progress = Progress::Receiving { file, transfer: None };
         Ok(IncomingSnapshot { id: request.id, term: request.term, have: 0, last_chunk: Instant::now(), progress })
     }
 
@@ -224,7 +227,7 @@ impl SnapshotReceiver {
                     let (Some(vote), Some(last)) = (request.vote, request.last) else {
                         return answer(Outcome::Refused("the request lacks the leader's vote or the last entry".into()));
                     };
-                    // The first chunk may have arrived before this member knew its leader. The vote names the sender.
+                    // A small snapshot may be complete before this member knows its leader. The vote names the sender.
                     if let Some(transfer) = transfer.take().or_else(|| self.begin_transfer(vote.node)) {
                         transfer.done();
                     }
@@ -364,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn snapshot_is_counted_if_it_begins_before_its_sender_is_known() {
-        // The leader knows of no other leader, like a member that has just restarted.
+        // Member 0 leads, so its leader is not among its peers, as on a member that has just restarted.
         let (cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
         let receiver = &members[0].snapshot_receiver;
         receiver.put(chunk(0)).await.unwrap();
