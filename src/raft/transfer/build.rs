@@ -320,15 +320,15 @@ pub(in crate::raft) mod tests {
     }
 
     #[test]
-    fn snapshot_transfers_metadata_that_takes_several_steps() {
+    fn snapshot_transfers_metadata_that_is_written_in_several_steps() {
         let [from, to, file] = [tempdir(), tempdir(), tempdir()];
         let sender = open(from.path());
         let receiver = open(to.path());
-        populate(&sender);
         apply(&sender, [commands((100..20_000).map(|id| Op::LeaseGrant(LeaseGrantRequest { id, ttl: 100 })))]);
 
         let file = file.path().join("incoming");
         let last = written(&sender, &file);
+        assert!(fs::metadata(&file).unwrap().len() > 2 * crate::raft::transfer::write::STEP_BYTES as u64);
         receiver.replace(built(&receiver, &file, last).unwrap());
         assert!(seen(&receiver) == seen(&sender));
     }

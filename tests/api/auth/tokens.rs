@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use harness::pb::*;
-use harness::raw;
-use harness::users::{ROOT_PASSWORD, Token, User};
+use harness::users::{ROOT_PASSWORD, Token, User, enable, settled};
+use harness::{Cluster, Kind, raw};
 use prost::Message;
 use quorate::proto::authpb::permission::Type;
+use rustix::process::Signal;
 use tonic::{Code, Status};
 
 use crate::auth::{CHEAP, Connected, signing_keys};
@@ -37,6 +38,33 @@ async fn both_headers_are_read() {
             assert!(is_invalid(&put(name, &format!("x{token}")).await) && is_invalid(&put(name, "").await));
         }
     }
+}
+
+/// A token names the log index of its login. A member that has not applied that entry catches up first. It must not wait for the index
+/// itself, which an old token may never reach after a restore.
+#[tokio::test]
+#[ignore = "slow"]
+async fn lagging_member_catches_up_before_it_judges_a_token() {
+    // The election timeout is long enough that the pause causes no election.
+    let trio = Cluster::builder(Kind::subject().program()).flag(CHEAP).flag("--election-timeout=5000").start().await;
+    let leader = trio.leader_among(&[0, 1, 2]).await;
+    let follower = &trio[(leader + 1) % 3];
+    let (at_leader, at_follower) = (trio[leader].clients().await.channel, follower.clients().await.channel);
+    let nobody = User::nobody(&at_leader);
+    settled(async || nobody.add_user("root", ROOT_PASSWORD).await).await.unwrap();
+    enable(&nobody).await;
+
+    // The request and the login's entry both wait in the follower's sockets.
+    follower.process().signal(Signal::STOP);
+    let root = User::new(&at_follower, User::log_in(&at_leader, "root", ROOT_PASSWORD).await.unwrap().token);
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        follower.process().signal(Signal::CONT);
+    };
+    tokio::join!(root.put("a", "1"), resume).0.unwrap();
+
+    let unreached = User::new(&at_follower, Token::new("abcdefghijklmnop.1000000"));
+    assert!(is_invalid(&unreached.put("a", "1").await));
 }
 
 /// A simple token is revoked by changing the password, deleting the user or disabling authentication, but not by changes to other users.

@@ -115,14 +115,14 @@ async fn report_names_the_keys_that_a_lost_record_may_affect() {
 async fn unreadable_page_costs_only_its_record() {
     let cluster = stopped_member().await;
     let member = &cluster[0];
-    // The page lies within the value of revision 7, which is far longer than the offset.
+    // The second page after the mark is still within the value of revision 7. strace counts calls from 1.
     let (path, at) = places(member, "/values-", &mark(7)).remove(0);
-    let page = at / 4096 + 3;
+    let nth_read = at / 4096 + 3;
 
     // Copying the file as a whole fails. It is then read page by page, and the read of this page fails.
     let mut strace = Command::new("strace");
     strace.args(["-f", "-o", "/dev/null", "-P"]).arg(&path);
-    strace.args(["-e", "inject=copy_file_range:error=EIO", "-e", &format!("inject=pread64:error=EIO:when={page}")]).arg(binary());
+    strace.args(["-e", "inject=copy_file_range:error=EIO", "-e", &format!("inject=pread64:error=EIO:when={nth_read}")]).arg(binary());
     let (report, saved) = inspect_with(strace, member, &["--salvage"]).await;
 
     assert_eq!(report["salvage"]["lost_revisions"], json!([{ "first": 7, "last": 7 }]), "{report}");
