@@ -112,7 +112,7 @@ impl Site {
             print!("{number} at {:.0?}: {event:?}", began.elapsed());
             let injected = SystemTime::now();
             self.inject(*event).await;
-            if FAULTS.contains(event) {
+            if FAULTS.contains(event) || *event == Event::LongOutage {
                 self.excuse_long_election(injected).await;
             }
             self.settle().await;
