@@ -43,6 +43,9 @@ class Fleet:
             self.ledger.follow(machine)
         return self.machines[number]
 
+    def new_machine(self):
+        return self[max(self.machines) + 1]
+
     def some(self, numbers):
         return [self[number] for number in numbers]
 

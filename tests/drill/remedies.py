@@ -208,7 +208,7 @@ class Operator:
         fleet.start(fleet.remaining())
 
     def add_node(self):
-        self.fleet.start(self.fleet.stopped() or [self.fleet[max(self.fleet.machines) + 1]])
+        self.fleet.start(self.fleet.stopped() or [self.fleet.new_machine()])
 
     def start_empty(self, machines):
         for machine in machines:

@@ -11,11 +11,6 @@ def second_disaster(fleet, _machines):
     fleet.lose([machine for machine in fleet.remaining() if machine.has_data()][:1] or fleet.remaining()[:1])
 
 
-def add_machine(fleet, _machines):
-    """Starts a new machine with the settings that the others have."""
-    fleet.start([fleet[max(fleet.machines) + 1]])
-
-
 def of_step(step):
     """Yields the name of each slip, and the steps that take this one's place."""
     yield "left-out", []
@@ -51,7 +46,7 @@ def slips(procedure):
 
     # The fleet grows before the work that the guide leaves for later, such as a new `JOIN`.
     if procedure.later:
-        yield "then-new-machine", replace(procedure, steps=[*steps, Step("add", add_machine)])
+        yield "then-new-machine", replace(procedure, steps=[*steps, Step("add", lambda fleet, _machines: fleet.start([fleet.new_machine()]))])
 
     # The operator takes the trouble of one machine for that of the cluster.
     local = [replace(step, on=(1,)) for step in steps if 1 in step.on]
