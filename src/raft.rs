@@ -112,11 +112,17 @@ struct SharedProposal {
     commands: Vec<internal::Command>,
     /// The entry's payload, which is encoded once for the log and all members.
     encoded: OnceLock<Bytes>,
+    /// Set only in a [placeholder](log#placeholders).
+    source: Option<log::UnreadBatch>,
 }
 
 impl Proposal {
     pub fn new(commands: Vec<internal::Command>) -> Proposal {
-        Proposal(Arc::new(SharedProposal { commands, encoded: OnceLock::new() }))
+        Proposal(Arc::new(SharedProposal { commands, encoded: OnceLock::new(), source: None }))
+    }
+
+    fn placeholder(source: log::UnreadBatch) -> Proposal {
+        Proposal(Arc::new(SharedProposal { commands: Vec::new(), encoded: OnceLock::new(), source: Some(source) }))
     }
 
     pub fn commands(&self) -> &[internal::Command] {
@@ -130,6 +136,7 @@ impl Proposal {
 
     /// Encodes the kind byte, followed by the commands as field 1 of an `internal::Entry`, without constructing that message.
     fn encode(&self) -> Bytes {
+        debug_assert!(self.0.source.is_none(), "a placeholder must be neither stored nor replicated");
         let mut out = BytesMut::with_capacity(1 + prost::encoding::message::encoded_len_repeated(1, self.commands()));
         out.put_u8(kind::COMMANDS);
         prost::encoding::message::encode_repeated(1, self.commands(), &mut out);
@@ -211,7 +218,7 @@ pub(crate) fn decode_payload(encoded: Bytes) -> Result<Payload, String> {
         kind::BLANK => Ok(EntryPayload::Blank),
         kind::COMMANDS => {
             let commands = internal::Entry::decode(bytes).map_err(|err| err.to_string())?.commands;
-            Ok(EntryPayload::Normal(Proposal(Arc::new(SharedProposal { commands, encoded: encoded.into() }))))
+            Ok(EntryPayload::Normal(Proposal(Arc::new(SharedProposal { commands, encoded: encoded.into(), source: None }))))
         }
         kind::MEMBERSHIP => {
             let membership = internal::Membership::decode(bytes).map_err(|err| err.to_string())?;

@@ -544,6 +544,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let mut inline_ops = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
+            let entry = super::log::load(entry).map_err(to_io)?;
+
             // `receive` applies the entry, unless a repair has paused applying. Turn a panic into an error: openraft notices an error at
             // once, but a panic only when it next sends a command to the state machine.
             let received = AssertUnwindSafe(self.machine.receive(&entry, responder.is_some(), &mut inline_ops)).catch_unwind().await;

@@ -36,6 +36,8 @@
 //!   disk is the snapshot, so building one only tells openraft how much of the log it may purge.
 //! - `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never waits. Losing either in a crash is
 //!   harmless.
+//! - Only `limited_get_log_entries`, which replication calls, returns the commands of entries. The other reads return placeholders, which
+//!   the applier loads one at a time (`log`).
 //! - A damaged log entry is not an error: replication reads no entries, and the applier reads blank entries, while the state waits for a
 //!   repair (`log`).
 

@@ -10,6 +10,11 @@
 //! The applier reads each entry shortly after it was appended. To avoid decoding it again, the last [`RECENT_ENTRIES`] are cached, up to
 //! [`RECENT_BYTES`]. Older entries, needed after a restart or for a lagging member, are read from the segments.
 //!
+//! # Placeholders
+//! openraft reads entries for the applier in batches whose size in bytes has no limit, and a member that catches up may have a whole log to
+//! apply. So those reads return *placeholders* instead of payloads, and the applier [loads](load) each entry when its turn comes. The entry
+//! is still in the log then: a purge waits for a snapshot that includes the entry, and a snapshot is installed after the earlier batches.
+//!
 //! # Damaged entries
 //! openraft stops at any error of its storage, so a damaged entry is hidden from these two readers until the segment is purged:
 //!
@@ -22,11 +27,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{Stream, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use prost::Message;
@@ -39,8 +45,8 @@ use crate::util::sync::lock;
 
 use super::machine::StateMachine;
 use super::{
-    LogId, Membership, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id, log_id_from_proto, log_id_to_proto, to_io,
-    vote_from_proto, vote_to_proto,
+    LogId, Membership, Payload, Proposal, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id, log_id_from_proto,
+    log_id_to_proto, to_io, vote_from_proto, vote_to_proto,
 };
 
 /// Maximum number of cached entries, more than are ever in flight. Beyond it the oldest are evicted, and read from the segments if needed.
@@ -49,8 +55,8 @@ const RECENT_ENTRIES: usize = 256;
 /// Maximum payload bytes of cached entries. Beyond it the oldest are evicted; the newest is always kept.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// Maximum payload bytes in one append message; a larger entry is sent alone. A slow connection can carry this much within an append's
-/// timeout.
+/// Maximum payload bytes in one read, and so in one append message; a larger entry is sent alone. A slow connection can carry this much
+/// within an append's timeout.
 const READ_BYTES: usize = 512 << 10;
 
 /// The pause before replication reads a damaged entry again.
@@ -133,22 +139,45 @@ impl LogStore {
         start..end
     }
 
-    /// Reads entries from the cache, or from the segments if the cache does not reach back far enough.
-    fn read(&self, indexes: Range<u64>, max_bytes: usize) -> Result<Vec<RaftEntry>> {
-        let cached = lock(&self.recent).get(indexes.start, indexes.end, max_bytes);
-        cached.map_or_else(|| read_entries(&self.wal, indexes, max_bytes), Ok)
+    /// Reads the first entries of a range, about [`READ_BYTES`] of them: from the cache, or from the segments if the cache does not reach
+    /// back far enough.
+    fn read(&self, indexes: Range<u64>) -> Result<Vec<RaftEntry>> {
+        let cached = lock(&self.recent).get(indexes.start, indexes.end, READ_BYTES);
+        cached.map_or_else(|| read_entries(&self.wal, indexes, READ_BYTES), Ok)
     }
 
-    /// Reads committed entries for the applier. If they are damaged, pauses the state machine, and returns blank entries with the same ids.
-    fn read_to_apply(&self, indexes: Range<u64>) -> Result<Vec<RaftEntry>> {
-        self.read(indexes.clone(), usize::MAX).or_else(|error| {
-            // `pause_through` pauses only for damage that a peer's state can repair. It returns any other error.
-            self.machine.pause_through(indexes.end.saturating_sub(1), error.clone())?;
-
-            let blank = |index| Some(RaftEntry { log_id: from_wal(self.wal.log_id(index)?), payload: EntryPayload::Blank });
-            indexes.map(blank).collect::<Option<_>>().ok_or(error)
-        })
+    /// The placeholder for the entries of a batch that ends before the index `end`.
+    fn placeholder(&self, end: u64) -> Payload {
+        EntryPayload::Normal(Proposal::placeholder(UnreadBatch { log: self.clone(), end, is_damaged: AtomicBool::new(false) }))
     }
+}
+
+/// The source of a batch of placeholders.
+pub(super) struct UnreadBatch {
+    log: LogStore,
+    /// The index after the batch's last entry.
+    end: u64,
+    is_damaged: AtomicBool,
+}
+
+/// Replaces a placeholder with its entry, and returns any other entry as it is. If the entry is damaged, pauses the state machine, and
+/// returns a blank entry with the same id. The rest of the batch is then blank too, because each failed read blocks Raft's thread.
+///
+/// # Errors
+/// As [`read_entries`], except for damage that a peer's state can repair; `Failed` if the log no longer has the entry.
+pub(super) fn load(entry: RaftEntry) -> Result<RaftEntry> {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(entry) };
+    let Some(batch) = &proposal.0.source else { return Ok(entry) };
+
+    let index = entry.log_id.index;
+    if !batch.is_damaged.load(Ordering::Relaxed) {
+        match batch.log.read(index..index + 1) {
+            Ok(mut entries) => return entries.pop().ok_or_else(|| Error::Failed(format!("the log lacks the committed entry {index}"))),
+            Err(error) => batch.log.machine.pause_through(batch.end - 1, error)?,
+        }
+        batch.is_damaged.store(true, Ordering::Relaxed);
+    }
+    Ok(RaftEntry { log_id: entry.log_id, payload: EntryPayload::Blank })
 }
 
 /// Reads and decodes entries.
@@ -252,11 +281,26 @@ pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member, 
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
+    // Only startup calls this: to find log ids and memberships, and to apply the committed entries again.
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<RaftEntry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.read(self.indexes(range), usize::MAX).map_err(to_io)
+        let mut indexes = self.indexes(range);
+        let placeholder = self.placeholder(indexes.end);
+        let mut entries = Vec::new();
+        loop {
+            let read = self.read(indexes.clone()).map_err(to_io)?;
+            let Some(last) = read.last() else { return Ok(entries) };
+            indexes.start = last.log_id.index + 1;
+
+            for mut entry in read {
+                if matches!(entry.payload, EntryPayload::Normal(_)) {
+                    entry.payload = placeholder.clone();
+                }
+                entries.push(entry);
+            }
+        }
     }
 
     // Only the applier calls this.
@@ -264,15 +308,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        match self.read_to_apply(self.indexes(range)) {
-            Ok(entries) => stream::iter(entries).map(Ok).left_stream(),
-            Err(error) => stream::iter([Err(to_io(error))]).right_stream(),
-        }
+        let indexes = self.indexes(range);
+        let payload = self.placeholder(indexes.end);
+        let ids = indexes.filter_map(|index| self.wal.log_id(index));
+        stream::iter(ids.map(move |id| Ok(RaftEntry { log_id: from_wal(id), payload: payload.clone() })))
     }
 
     // Only replication calls this.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
-        match self.read(start..end, READ_BYTES) {
+        match self.read(start..end) {
             Err(Error::Corrupt { .. }) => {
                 tokio::time::sleep(DAMAGE_RETRY).await;
                 Ok(Vec::new())

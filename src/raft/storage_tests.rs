@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::alias::SnapshotOf;
-use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
 use prost::Message;
@@ -88,13 +88,35 @@ async fn log_and_state_machine_pass_the_suite() {
 }
 
 #[tokio::test]
+async fn startup_holds_no_commands_until_it_applies_them() {
+    let dir = tempdir();
+    let (wal, _) = Wal::open(dir.path().join("wal"), WalOptions::default()).unwrap();
+    let machine = open(&dir.path().join("state"));
+    let mut log = LogStore::new(Arc::new(wal), machine.clone());
+
+    // These entries take several reads.
+    let entry = |index: u64| {
+        let put = PutRequest { key: index.to_string().into(), value: vec![0; 200_000].into(), ..PutRequest::default() };
+        let command = Command { op: Some(command::Op::Put(put)), ..Command::default() };
+        RaftEntry { log_id: log_id(1, index), payload: EntryPayload::Normal(Proposal::new(vec![command])) }
+    };
+    log.blocking_append((0..10).map(entry)).await.unwrap();
+
+    let entries = log.try_get_log_entries(0..9).await.unwrap();
+    assert!(entries.iter().all(|entry| matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.commands().is_empty())));
+    let entries = futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
+    Applier { machine: machine.clone() }.apply(entries).await.unwrap();
+    assert_eq!(machine.store().keys(), 9);
+}
+
+#[tokio::test]
 async fn damaged_entry_pauses_the_state_and_is_never_skipped() {
     let dir = tempdir();
     let members = BTreeMap::from([(1, Member::default()), (2, Member::default())]);
     let membership = Membership::new(vec![[1, 2].into()], members).unwrap();
     let put = command::Op::Put(PutRequest { key: "the key".into(), ..PutRequest::default() });
-    let payloads =
-        [EntryPayload::Membership(membership), EntryPayload::Normal(Proposal::new(vec![Command { op: Some(put), ..Command::default() }]))];
+    let put = EntryPayload::Normal(Proposal::new(vec![Command { op: Some(put), ..Command::default() }]));
+    let payloads = [EntryPayload::Membership(membership), put.clone(), put];
 
     let wal = Arc::new(Wal::open(dir.path().join("wal"), WalOptions { cache_bytes: 0, ..WalOptions::default() }).unwrap().0);
     let entries = (0..).zip(&payloads).map(|(index, payload)| LogEntry { id: to_wal(log_id(1, index)), payload: encode_payload(payload) });
@@ -110,20 +132,22 @@ async fn damaged_entry_pauses_the_state_and_is_never_skipped() {
     let machine = open(&dir.path().join("state"));
     let mut log = LogStore::new(wal.clone(), machine.clone());
     let mut applier = Applier { machine: machine.clone() };
-    for index in 0..2 {
-        let entries: Vec<_> = log.entries_stream(index..=index).await.try_collect().await.unwrap();
-        // The applier reads ahead, so the gate must stay closed even before it gets the blank entry.
-        assert_eq!(machine.resume(), index == 0);
-        applier.apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
-    }
+    let entries: Vec<_> = log.entries_stream(0..3).await.try_collect().await.unwrap();
+    assert!(!wal.is_damaged(), "an entry was read before its turn");
+    applier.apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
     assert!(wal.is_damaged());
+    assert!(!machine.resume());
     assert!(machine.is_blocked());
     assert_eq!(machine.applied_log_id(), Some(log_id(1, 0)));
-    assert_eq!(machine.raft_position().log_id, Some(log_id(1, 1)));
+    assert_eq!(machine.raft_position().log_id, Some(log_id(1, 2)));
     assert!(log.limited_get_log_entries(1, 2).await.unwrap().is_empty());
 
     std::fs::write(&segment, intact).unwrap();
-    machine.apply_passed(&read_entries(&wal, 1..2, usize::MAX).unwrap()[0]).await.unwrap();
+    for entry in read_entries(&wal, 1..3, usize::MAX).unwrap() {
+        // The entry after the damaged one has passed unread, so the state needs that one too.
+        assert!(!machine.resume());
+        machine.apply_passed(&entry).await.unwrap();
+    }
     assert!(machine.resume());
     assert_eq!(machine.store().keys(), 1);
 }

@@ -73,6 +73,7 @@ impl StateMachine {
         // The state does not follow Raft, or damage has just halted it in the middle of this entry. Raft moves on, and the entry takes
         // effect with the repair.
         self.pass(entry);
+        *inline_ops += 1;
         Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
     }
 
