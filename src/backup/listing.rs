@@ -175,7 +175,7 @@ fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()>
             }
         }
 
-        let (segment, _) = fetched?;
+        let segment = fetched?;
         // Check that this segment agrees with the last entry of the segments before it.
         check_link(store, stored, &segment, last)?;
         last = last.max(link_of(&segment));

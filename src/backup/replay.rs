@@ -22,13 +22,12 @@ use super::segment::{Segment, fingerprint};
 use super::store::{BackupInfo, BackupStore, LOG_FOLDER, PREFIX, is_trusted};
 use crate::config::RestoreOptions;
 use crate::error::{Error, Result};
-use crate::raft::RaftEntry;
 use crate::raft::log::decode;
 use crate::runtime::environment;
 use crate::state::snapshot::Header;
 use crate::telemetry::status::unix_ms;
 
-/// Segments are fetched and decoded ahead of their use, by at least [`READERS_MIN`] threads. An object store gets more threads, as long as
+/// Segments are fetched and checked ahead of their use, by at least [`READERS_MIN`] threads. An object store gets more threads, as long as
 /// the segments that are read ahead fit into [`READ_AHEAD_BYTES`].
 const READERS_MIN: usize = 4;
 const READ_AHEAD_BYTES: u64 = 16 << 20;
@@ -174,7 +173,7 @@ impl RestorePlan {
             if is_done(header) {
                 return Ok(false);
             }
-            let (segment, entries) = fetched?;
+            let segment = fetched?;
             // Only a segment's upload time is known, rounded down to seconds. A segment from the wanted time's second or later may contain
             // writes after that time, so stop before it.
             has_reached_time = options.to_time.is_some_and(|time| segment.created_unix_s >= unix_ms(time) / 1000);
@@ -185,8 +184,9 @@ impl RestorePlan {
             check_link(&*self.store, stored, &segment, previous_end)?;
 
             // Skip the entries that the backup or an overlapping segment has already supplied.
-            for entry in entries {
-                if entry.log_id.index > header.applied.index && !is_done(header) {
+            for entry in &segment.entries {
+                if entry.id.index > header.applied.index && !is_done(header) {
+                    let entry = decode(entry)?;
                     let wants_outcomes = false;
                     let keys_before = state.machine.store().keys();
                     state.machine.apply_until(&entry, wants_outcomes, options.to_revision)?;
@@ -305,18 +305,19 @@ fn diverged(store: &dyn BackupStore, stored: &StoredSegment) -> Error {
     Error::Corrupt { path: store.path(&stored.name()), offset: None, what }
 }
 
-/// Passes each segment with its decoded entries to `consume`, in order, until `consume` returns false or an error. A segment that cannot be
-/// read is passed as an `Err`, for `consume` to handle.
+/// Passes each segment to `consume`, in order, until `consume` returns false or an error. A segment that cannot be read or decoded is
+/// passed as an `Err`, for `consume` to handle.
 pub(super) fn read_ahead(
     store: &dyn BackupStore,
     segments: &[StoredSegment],
-    mut consume: impl FnMut(&StoredSegment, Result<(Segment, Vec<RaftEntry>)>) -> Result<bool>,
+    mut consume: impl FnMut(&StoredSegment, Result<Segment>) -> Result<bool>,
 ) -> Result<()> {
     let fetch = |stored: &StoredSegment| {
         let segment = stored.read(store)?;
         let unknown = |index| Error::Format { path: store.path(&stored.name()), what: format!("this release cannot read entry {index}") };
-        let entries = segment.entries.iter().map(|entry| decode(entry).map_err(|_| unknown(entry.id.index))).collect::<Result<_>>()?;
-        Ok((segment, entries))
+        // The decoded entries are not kept, because small commands take several times their stored size.
+        segment.entries.iter().try_for_each(|entry| decode(entry).map(drop).map_err(|_| unknown(entry.id.index)))?;
+        Ok(segment)
     };
 
     // Each reader holds one segment in memory. Use the most readers whose segments together always fit into `READ_AHEAD_BYTES`.

@@ -74,6 +74,14 @@ async fn fill(member: &Member, put_of: impl Fn(usize) -> PutRequest) -> usize {
     written
 }
 
+/// Updates [`BATCH`] keys many times. These entries are quick to receive but slow to apply, and much larger decoded than stored.
+async fn write_long_log(member: &Member) {
+    let update = txn((0..BATCH).map(|number| RequestOp { request: Some(Request::RequestPut(put(&key(number), "value"))) }));
+    for _ in 0..1000 {
+        kv(member).txn(update.clone()).await.unwrap();
+    }
+}
+
 /// The number of keys that this member has, and its revision.
 async fn count(member: &Member) -> Result<(usize, i64), tonic::Status> {
     let response = kv(member).range(RangeRequest { count_only: true, ..range("/", "0") }).await?.into_inner();
@@ -103,6 +111,34 @@ async fn restart(cluster: &mut Cluster, keys: usize) {
     cluster.iter_mut().for_each(Member::spawn);
     until_all_have(cluster, keys).await;
     finish_step(cluster, "restart");
+}
+
+/// Starts a single member that ships its log at this interval, and restores itself if it is empty.
+async fn backed_up_cluster(interval: &str) -> Cluster {
+    let mut cluster = cluster(1);
+    let store = cluster.path("backups");
+    std::fs::create_dir(&store).unwrap();
+    cluster[0].add_flag(format!("--backup-store={}", store.display()));
+    for flag in [&format!("--backup-continuous={interval}"), "--initial-cluster-state=auto", "--restore=auto"] {
+        cluster[0].add_flag(flag);
+    }
+    start(&mut cluster).await;
+    cluster
+}
+
+/// Waits until the backup store has the current revision, which has this many keys.
+async fn until_saved(cluster: &Cluster, keys: usize) {
+    let saved = format!("\nquorate_backup_saved_revision {}\n", until_all_have(cluster, keys).await);
+    let metrics = || http1::request(cluster[0].client().address(), &http1::get("/metrics"), "").unwrap().body;
+    until_within("the last write is saved", STEP_TIMEOUT, async || metrics().contains(&saved)).await;
+}
+
+async fn restore(mut cluster: Cluster, keys: usize) {
+    cluster[0].kill();
+    std::fs::remove_dir_all(cluster[0].data_dir()).unwrap();
+    cluster[0].spawn();
+    until_all_have(&cluster, keys).await;
+    finish_step(&cluster, "restore");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,6 +206,21 @@ async fn lagging_member_replaces_a_full_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
+async fn lagging_member_applies_a_long_log() {
+    let mut cluster = cluster(3);
+    start(&mut cluster).await;
+    let (leader, followers) = cluster.roles().await;
+    cluster[followers[0]].stop().await;
+    write_long_log(&cluster[leader]).await;
+
+    cluster[followers[0]].spawn();
+    until_all_have(&cluster, BATCH).await;
+    assert!(!cluster[followers[0]].log().contains("installed a snapshot"));
+    finish_step(&cluster, "log for a lagging member");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn lease_ends_with_all_keys() {
     let mut cluster = cluster(1);
     start(&mut cluster).await;
@@ -210,32 +261,27 @@ async fn history_ends_at_the_bound_after_a_warning() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn full_store_is_backed_up_deleted_and_restored() {
-    let mut cluster = cluster(1);
-    let store = cluster.path("backups");
-    std::fs::create_dir(&store).unwrap();
-    cluster[0].add_flag(format!("--backup-store={}", store.display()));
-    for flag in ["--backup-continuous=100ms", "--initial-cluster-state=auto", "--restore=auto"] {
-        cluster[0].add_flag(flag);
-    }
-    start(&mut cluster).await;
+    let cluster = backed_up_cluster("100ms").await;
     let keys = fill(&cluster[0], |number| put(&key(number), "value")).await;
     finish_step(&cluster, &format!("{keys} keys"));
 
-    let save = ["backup", "save", store.to_str().unwrap(), "--endpoints", &cluster[0].url()];
-    harness::run(Command::new(binary()).args(save));
+    harness::run(Command::new(binary()).args(["backup", "save", "--endpoints", &cluster[0].url()]).arg(cluster.path("backups")));
     finish_step(&cluster, "backup");
     kv(&cluster[0]).delete_range(delete(&key(1), "0")).await.unwrap();
-    let revision = until_all_have(&cluster, 1).await;
-    let saved = format!("\nquorate_backup_saved_revision {revision}\n");
-    let metrics = || http1::request(cluster[0].client().address(), &http1::get("/metrics"), "").unwrap().body;
-    until_within("the delete is saved", STEP_TIMEOUT, async || metrics().contains(&saved)).await;
+    until_saved(&cluster, 1).await;
     finish_step(&cluster, "delete");
+    restore(cluster, 1).await;
+}
 
-    cluster[0].kill();
-    std::fs::remove_dir_all(cluster[0].data_dir()).unwrap();
-    cluster[0].spawn();
-    until_all_have(&cluster, 1).await;
-    finish_step(&cluster, "restore");
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn long_log_is_restored() {
+    // With this interval, the segments reach their full size.
+    let cluster = backed_up_cluster("5s").await;
+    write_long_log(&cluster[0]).await;
+    until_saved(&cluster, BATCH).await;
+    finish_step(&cluster, "updates");
+    restore(cluster, BATCH).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
