@@ -188,16 +188,18 @@ impl BackgroundWriter {
     }
 
     /// Admits a write of `bytes` to the log. `Err` is the expected wait at the present rate; the caller must pause and ask again. With
-    /// `is_following`, the member is paced as a follower, which tolerates twice as many unwritten bytes as a leader.
-    pub fn admit(&self, bytes: u64, is_following: bool) -> Result<(), Duration> {
+    /// `is_following`, the member is paced as a follower, which tolerates twice as many unwritten bytes as a leader. The `unapplied` bytes
+    /// of its log count as unwritten.
+    pub fn admit(&self, bytes: u64, is_following: bool, unapplied: u64) -> Result<(), Duration> {
         if self.shared.current.get().history().appended_bytes() >= self.shared.appended_max.load(Ordering::Relaxed) {
             self.shared.is_room_used_up.store(true, Ordering::Relaxed);
         }
 
         let mut controller = self.shared.controller();
-        controller.set_following(is_following);
-        let admitted = controller.admit((self.shared.clock)(), bytes);
         let is_write_due = controller.debt(Debt::Unwritten) >= WRITE_BYTES;
+        controller.set_following(is_following);
+        controller.add_unapplied(unapplied);
+        let admitted = controller.admit((self.shared.clock)(), bytes);
         drop(controller);
 
         // If enough bytes are unwritten and the thread is idle, make it write them now, instead of at its next poll.

@@ -206,7 +206,7 @@ impl ProposalQueue {
         while let Some((mut batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
             let bytes = batch.iter().map(|(_, caller)| caller.size()).sum();
             // While a handover is expected, this leader is throttled like a follower; see `set_handover_expected`.
-            if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed)).await.is_err() {
+            if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed), None).await.is_err() {
                 return;
             }
 

@@ -92,7 +92,7 @@ impl RaftService {
         if len > 0 && self.fitness.backlog().is_none() {
             // A follower tolerates twice as many unwritten bytes as a leader.
             let is_following = true;
-            self.pacer.pace(len, is_following).await?;
+            self.pacer.pace(len, is_following, request.committed.map(|id| id.index)).await?;
         }
         if len > 0 {
             self.protect_reserve(request)?;

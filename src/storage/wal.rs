@@ -619,6 +619,11 @@ impl Wal {
         }
     }
 
+    /// The stored size of the durable entries in a range. Never reads the disk.
+    pub fn bytes_of(&self, range: Range<u64>) -> u64 {
+        self.shared.lock().locations.bytes_of(range)
+    }
+
     /// The log's fatal error, if it has failed.
     pub fn failed(&self) -> Option<Error> {
         self.shared.lock().failed.clone()

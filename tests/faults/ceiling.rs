@@ -217,6 +217,7 @@ async fn lagging_member_applies_a_long_log() {
     until_all_have(&cluster, BATCH).await;
     assert!(!cluster[followers[0]].log().contains("installed a snapshot"));
     finish_step(&cluster, "log for a lagging member");
+    restart(&mut cluster, BATCH).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

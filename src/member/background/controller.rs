@@ -183,6 +183,11 @@ impl Controller {
         self.unwritten = bytes;
     }
 
+    /// Counts entries that are about to be applied as unwritten, until the next [`set_unwritten`](Self::set_unwritten).
+    pub fn add_unapplied(&mut self, bytes: u64) {
+        self.unwritten += bytes;
+    }
+
     pub fn set_following(&mut self, is_following: bool) {
         self.is_following = is_following;
     }

@@ -108,8 +108,8 @@ async fn empty_append_is_answered_while_writes_are_delayed() {
     background.stop();
     write(&store, 100);
     let is_following = true;
-    background.admit(1 << 20, is_following).unwrap();
-    background.admit(0, is_following).unwrap_err();
+    background.admit(1 << 20, is_following, 0).unwrap();
+    background.admit(0, is_following, 0).unwrap_err();
 
     let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
     let follower = &members[1];

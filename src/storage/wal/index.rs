@@ -5,6 +5,7 @@
 
 use super::{LogEntry, LogId};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// The location of a record in its segment. These 8 bytes are all the memory that an old entry takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,6 +85,13 @@ impl LocationIndex {
         let location = *self.locations.get(usize::try_from(index.checked_sub(self.first)?).ok()?)?;
         let run = self.runs.partition_point(|run| run.0 <= index).checked_sub(1)?;
         Some((self.runs.get(run)?.1, location))
+    }
+
+    /// The total size of the records of those `indexes` that are present.
+    pub(super) fn bytes_of(&self, indexes: Range<u64>) -> u64 {
+        let position = |index: u64| (index.clamp(self.first, self.next()) - self.first) as usize;
+        let positions = position(indexes.start)..position(indexes.end.max(indexes.start));
+        self.locations.range(positions).map(|location| u64::from(location.len)).sum()
     }
 
     /// The index of the first entry in `segment` or in a later segment; `next()` if there is none.
@@ -222,6 +230,7 @@ mod tests {
         assert_eq!(locations.get(4), None);
         assert_eq!(locations.get(6), Some((1, location(6))));
         assert_eq!(locations.get(8), Some((2, location(8))));
+        assert_eq!([(6, 9), (0, 7), (8, 99), (9, 6)].map(|(start, end)| locations.bytes_of(start..end)), [3, 2, 2, 0]);
         locations.truncate(8);
         assert_eq!((locations.first(), locations.next()), (5, 8));
         locations.push(8, 3, location(80));
