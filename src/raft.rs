@@ -41,6 +41,7 @@ use openraft::EntryPayload;
 use prost::Message;
 
 use crate::error::{ApplyError, Error};
+use crate::proto::etcdserverpb::RequestOp;
 use crate::proto::internal;
 
 pub(crate) mod alarms;
@@ -127,6 +128,15 @@ impl Proposal {
 
     pub fn commands(&self) -> &[internal::Command] {
         &self.0.commands
+    }
+
+    /// The approximate memory of the decoded commands, without their keys and values, which are part of the payload.
+    pub fn decoded_bytes(&self) -> usize {
+        let txn_ops = |command: &internal::Command| match &command.op {
+            Some(internal::command::Op::Txn(txn)) => txn.compare.len() + txn.success.len() + txn.failure.len(),
+            _ => 0,
+        };
+        size_of_val(self.commands()) + self.commands().iter().map(txn_ops).sum::<usize>() * size_of::<RequestOp>()
     }
 
     /// The entry's payload. The first call encodes it.

@@ -56,6 +56,7 @@ const HOST_FILES_MAX: usize = 4096;
 pub(crate) struct Budget {
     /// `usize::MAX` if none is set.
     pub memory_limit: usize,
+    /// The size of the log's cache. A follower's appends also wait while this many bytes of earlier ones are unanswered.
     pub log_cache_bytes: usize,
     /// Writes wait while more than this many bytes of applied changes are not yet written to the state on disk.
     pub unwritten_bytes: usize,

@@ -102,9 +102,12 @@ impl RaftService {
             if let Some(problem) = self.fitness.backlog() {
                 return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });
             }
-            match self.ctx.wal.room_for(len, self.appending_bytes.load(Ordering::Relaxed)) {
-                Room::Available => break,
-                Room::Pending => self.ctx.pause(BACKLOG_POLL_INTERVAL).await?,
+            // An admitted append is decoded, and may then take several times its size. So with a low `memory-limit`, only a part of the
+            // leader's window is admitted at a time.
+            let appending_bytes = self.appending_bytes.load(Ordering::Relaxed);
+            match self.ctx.wal.room_for(len, appending_bytes) {
+                Room::Available if appending_bytes < self.ctx.options.budget.log_cache_bytes => break,
+                Room::Available | Room::Pending => self.ctx.pause(BACKLOG_POLL_INTERVAL).await?,
                 Room::Exhausted => return Err(ApplyError::NoSpace.into()),
             }
         }

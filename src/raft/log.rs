@@ -52,7 +52,7 @@ use super::{
 /// Maximum number of cached entries, more than are ever in flight. Beyond it the oldest are evicted, and read from the segments if needed.
 const RECENT_ENTRIES: usize = 256;
 
-/// Maximum payload bytes of cached entries. Beyond it the oldest are evicted; the newest is always kept.
+/// Maximum memory of cached entries. Beyond it the oldest are evicted; the newest is always kept.
 const RECENT_BYTES: usize = 4 << 20;
 
 /// Maximum payload bytes in one read, and so in one append message; a larger entry is sent alone. A slow connection can carry this much
@@ -62,7 +62,7 @@ const READ_BYTES: usize = 512 << 10;
 /// The pause before replication reads a damaged entry again.
 const DAMAGE_RETRY: Duration = Duration::from_millis(250);
 
-/// A contiguous run of the newest entries, each with the size of its payload.
+/// A contiguous run of the newest entries, each with its memory: the size of its payload, and of its decoded commands.
 #[derive(Default)]
 struct RecentEntries {
     entries: VecDeque<(RaftEntry, usize)>,
@@ -77,7 +77,10 @@ impl RecentEntries {
         {
             *self = RecentEntries::default();
         }
-        for (entry, bytes) in entries.into_iter().zip(sizes) {
+        for (entry, mut bytes) in entries.into_iter().zip(sizes) {
+            if let EntryPayload::Normal(proposal) = &entry.payload {
+                bytes += proposal.decoded_bytes();
+            }
             self.bytes += bytes;
             self.entries.push_back((entry, bytes));
         }
@@ -392,6 +395,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 
     fn entries(indexes: std::ops::Range<u64>) -> Vec<RaftEntry> {
         indexes.map(|index| RaftEntry { log_id: log_id(1, index), payload: EntryPayload::Blank }).collect()
@@ -425,5 +429,16 @@ mod tests {
         assert_eq!((indexes(recent.get(500, 502, usize::MAX)), recent.bytes), (Some(vec![500, 501]), 2));
         recent.truncate_after(None);
         assert_eq!((recent.get(500, 502, usize::MAX), recent.bytes), (None, 0));
+    }
+
+    #[test]
+    fn recent_entries_count_their_decoded_operations() {
+        let ops = vec![RequestOp::default(); RECENT_BYTES / size_of::<RequestOp>() / 2];
+        let txn = internal::command::Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() });
+        let payload = EntryPayload::Normal(Proposal::new(vec![internal::Command { op: Some(txn), ..internal::Command::default() }]));
+
+        let mut recent = RecentEntries::default();
+        recent.extend([1, 2].map(|index| RaftEntry { log_id: log_id(1, index), payload: payload.clone() }).into(), std::iter::repeat(1));
+        assert_eq!(recent.entries.len(), 1);
     }
 }
