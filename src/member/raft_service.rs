@@ -78,7 +78,8 @@ impl RaftService {
         }
     }
 
-    /// Waits until the request's entries may be appended: the background writer of the state must keep up, and the log must have room.
+    /// Waits until the request's entries may be appended: the state's background writer and the earlier appends must keep up, and the log
+    /// must have room.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
 

@@ -4,7 +4,7 @@
 //! writers. Otherwise the follower falls behind without slowing anyone.
 //!
 //! A follower that catches up receives entries faster than it applies them, and nothing slows the applier. So its committed entries count
-//! as unwritten changes before they are applied. A leader's are bounded by its queue of proposals.
+//! as unwritten changes before they are applied. A leader's queue of proposals already bounds its unapplied entries.
 
 use std::sync::Arc;
 
@@ -35,8 +35,8 @@ impl WritePacer {
         }
     }
 
-    /// The size of the entries up to `committed` that wait for the applier. A paused state has none: its repair replays them, and waits for
-    /// the background writer by itself.
+    /// The size of the entries up to `committed` that wait for the applier. A state that does not follow Raft has none: its repair
+    /// replays them, and waits for the background writer by itself.
     fn unapplied_bytes(&self, committed: u64) -> u64 {
         let machine = &self.ctx.machine;
         let next = machine.applied_log_id().map_or(0, |id| id.index + 1);

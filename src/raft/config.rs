@@ -37,7 +37,7 @@
 //! - `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never waits. Losing either in a crash is
 //!   harmless.
 //! - Only `limited_get_log_entries`, which replication calls, returns the commands of entries. The other reads return placeholders, which
-//!   the applier loads one at a time (`log`).
+//!   the applier loads one at a time (`log`). openraft itself inspects only the memberships in those reads.
 //! - A damaged log entry is not an error: replication reads no entries, and the applier reads blank entries, while the state waits for a
 //!   repair (`log`).
 

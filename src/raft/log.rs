@@ -15,6 +15,8 @@
 //! apply. So those reads return *placeholders* instead of payloads, and the applier [loads](load) each entry when its turn comes. The entry
 //! is still in the log then: a purge waits for a snapshot that includes the entry, and a snapshot is installed after the earlier batches.
 //!
+//! Membership entries are the exception if they may have a proposer, because openraft builds the response from the entry that it has read.
+//!
 //! # Damaged entries
 //! openraft stops at any error of its storage, so a damaged entry is hidden from these two readers until the segment is purged:
 //!
@@ -55,8 +57,8 @@ const RECENT_ENTRIES: usize = 256;
 /// Maximum memory of cached entries. Beyond it the oldest are evicted; the newest is always kept.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// Maximum payload bytes in one read, and so in one append message; a larger entry is sent alone. A slow connection can carry this much
-/// within an append's timeout.
+/// Maximum bytes in one read, and so in one append message; a larger entry is sent alone. A slow connection can carry this much within an
+/// append's timeout. Cached entries count with their decoded commands.
 const READ_BYTES: usize = 512 << 10;
 
 /// The pause before replication reads a damaged entry again.
@@ -121,11 +123,13 @@ pub(crate) struct LogStore {
     wal: Arc<Wal>,
     machine: Arc<StateMachine>,
     recent: Arc<Mutex<RecentEntries>>,
+    /// The membership entries that were appended since the start and have not been read for the applier yet, by index.
+    memberships: Arc<Mutex<BTreeMap<u64, RaftEntry>>>,
 }
 
 impl LogStore {
     pub fn new(wal: Arc<Wal>, machine: Arc<StateMachine>) -> Self {
-        LogStore { wal, machine, recent: Arc::default() }
+        LogStore { wal, machine, recent: Arc::default(), memberships: Arc::default() }
     }
 
     fn indexes(&self, range: impl RangeBounds<u64>) -> Range<u64> {
@@ -313,8 +317,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
     {
         let indexes = self.indexes(range);
         let payload = self.placeholder(indexes.end);
-        let ids = indexes.filter_map(|index| self.wal.log_id(index));
-        stream::iter(ids.map(move |id| Ok(RaftEntry { log_id: from_wal(id), payload: payload.clone() })))
+        let mut memberships: BTreeMap<_, _> = lock(&self.memberships).extract_if(..indexes.end, |_, _| true).collect();
+
+        let ids = indexes.filter_map(|index| self.wal.log_id(index)).map(from_wal);
+        stream::iter(ids.map(move |log_id| {
+            // A membership with another id was truncated.
+            let membership = memberships.remove(&log_id.index).filter(|entry| entry.log_id == log_id);
+            Ok(membership.unwrap_or_else(|| RaftEntry { log_id, payload: payload.clone() }))
+        }))
     }
 
     // Only replication calls this.
@@ -374,6 +384,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
         let encode = |entry: &RaftEntry| LogEntry { id: to_wal(entry.log_id), payload: encode_payload(&entry.payload) };
         let encoded: Vec<LogEntry> = entries.iter().map(encode).collect();
+        for entry in entries.iter().filter(|entry| matches!(entry.payload, EntryPayload::Membership(_))) {
+            lock(&self.memberships).insert(entry.log_id.index, entry.clone());
+        }
         lock(&self.recent).extend(entries, encoded.iter().map(|entry| entry.payload.len()));
         let appended = self.wal.append(encoded, Box::new(move |result| callback.io_completed(result.map_err(to_io))));
         appended.map_err(to_io)

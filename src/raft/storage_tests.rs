@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::alias::SnapshotOf;
-use openraft::storage::{EntryResponder, RaftLogStorageExt, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
 use prost::Message;
@@ -107,6 +107,21 @@ async fn startup_holds_no_commands_until_it_applies_them() {
     let entries = futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
     Applier { machine: machine.clone() }.apply(entries).await.unwrap();
     assert_eq!(machine.store().keys(), 9);
+}
+
+#[tokio::test]
+async fn applier_gets_appended_memberships_unless_they_were_truncated() {
+    let dir = tempdir();
+    let (wal, _) = Wal::open(dir.path().join("wal"), WalOptions::default()).unwrap();
+    let mut log = LogStore::new(Arc::new(wal), open(&dir.path().join("state")));
+    let payload = EntryPayload::Membership(Membership::new(vec![[1].into()], BTreeMap::from([(1, Member::default())])).unwrap());
+    log.blocking_append([0, 1].map(|index| RaftEntry { log_id: log_id(1, index), payload: payload.clone() })).await.unwrap();
+    log.truncate_after(Some(log_id(1, 0))).await.unwrap();
+    log.blocking_append([RaftEntry { log_id: log_id(2, 1), payload: EntryPayload::Blank }]).await.unwrap();
+
+    let entries: Vec<_> = log.entries_stream(0..2).await.try_collect().await.unwrap();
+    let found: Vec<_> = entries.iter().map(|entry| (entry.log_id, matches!(entry.payload, EntryPayload::Membership(_)))).collect();
+    assert_eq!(found, [(log_id(1, 0), true), (log_id(2, 1), false)]);
 }
 
 #[tokio::test]
