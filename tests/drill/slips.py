@@ -46,7 +46,8 @@ def slips(procedure):
 
     # The fleet grows before the work that the guide leaves for later, such as a new `JOIN`.
     if procedure.later:
-        yield "then-new-machine", replace(procedure, steps=[*steps, Step("add", lambda fleet, _machines: fleet.start([fleet.new_machine()]))])
+        add = Step("add", lambda fleet, _machines: fleet.start([fleet.new_machine()]))
+        yield "then-new-machine", replace(procedure, steps=[*steps, add])
 
     # The operator takes the trouble of one machine for that of the cluster.
     local = [replace(step, on=(1,)) for step in steps if 1 in step.on]
