@@ -225,39 +225,42 @@ pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment_byt
     Ok(())
 }
 
-/// Whether `position` cannot be a former end of this log, because it lies inside a message or beyond the last message. The log must be
-/// intact. A [summary](super::summary) that was written at such a position describes another log.
+/// Whether the log, which must be intact, contradicts a [summary](super::summary). The summary says that the log once ended at `end`, and
+/// lists `messages` by log position and page. Two histories of a log differ at their ends, so only the last segment before `end` is compared.
 ///
 /// # Errors
 /// `Io` if the file cannot be read.
-pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: i64) -> Result<bool> {
+pub(super) fn contradicts(path: &Path, segment_bytes: usize, end: i64, messages: &[(i64, u64)]) -> Result<bool> {
     let read_error = |err| Error::io("read", path, err);
     let file = File::open(path).map_err(read_error)?;
     let segments = segments_by_position(&file, segment_bytes).map_err(read_error)?;
-    let Some((&newest, _)) = segments.last_key_value() else { return Ok(false) };
+    let Some((&start, &offset)) = segments.range(..end).next_back() else { return Ok(false) };
+    let is_newest = segments.keys().next_back() == Some(&start);
 
-    // There are no messages to compare `position` with if it is on a segment boundary, or if its segment is missing. The log may well have
-    // ended there: it ends on a boundary when a segment is full, and an old segment is missing once sled has reused it. So rule out only a
-    // position beyond the end of the newest segment.
-    let within = position.rem_euclid(segment_bytes as i64);
-    let start = position - within;
-    let Some(&offset) = segments.get(&start).filter(|_| within > 0) else {
-        return Ok(position.saturating_sub(newest) > segment_bytes as i64);
-    };
-
-    // Walk over the segment's messages, to see whether one of them ends exactly at `position`.
     let mut buffer = vec![0; segment_bytes];
     let bytes = read_segment(&file, offset, &mut buffer).map_err(read_error)?;
+    let number = segment_number(start, segment_bytes);
+    let mut pages = BTreeMap::new();
     let mut at = SEGMENT_HEADER;
-    while at < within as usize {
-        match parse_message(bytes, at, segment_number(start, segment_bytes)) {
-            Some(message) if message.is_intact => at = message.end,
-            // The walk cannot reach `position`. That rules it out only if the log ends here: this is the newest segment, and no message
-            // follows, not even one with a wrong checksum. An older segment proves nothing, because it may be partly reused.
-            damaged => return Ok(damaged.is_none() && start == newest),
-        }
+    while let Some(message) = intact_message(bytes, at, number) {
+        pages.insert(at as i64, message.page);
+        at = message.end;
     }
-    Ok(at > within as usize)
+
+    // The log cannot have ended inside a message, or beyond its last one. Only the newest segment proves the latter, because an older one
+    // may be partly reused, and its successor may be gone. A full segment ends the log on the boundary, just after its last message.
+    let within = end - start;
+    let is_wrong_end = if within < at as i64 {
+        !pages.contains_key(&within)
+    } else if within < segment_bytes as i64 {
+        is_newest && within > at as i64 && parse_message(bytes, at, number).is_none()
+    } else {
+        is_newest && within > segment_bytes as i64
+    };
+
+    // Messages often have equal sizes, so the end of another history may well be the end of a message in this one.
+    let mut compared = messages.iter().filter(|(position, _)| *position >= start && position - start < at as i64);
+    Ok(is_wrong_end || compared.any(|(position, page)| pages.get(&(position - start)) != Some(page)))
 }
 
 /// The highest log position in any intact segment header.
@@ -328,6 +331,7 @@ fn find_early_end(bytes: &[u8], segment_bytes: usize, number: u64) -> Option<usi
 /// A message with a plausible header.
 struct Message {
     kind: u8,
+    page: u64,
     /// The offset in the segment just past the message's body.
     end: usize,
     /// Whether the message matches its checksum.
@@ -359,7 +363,7 @@ fn parse_message(bytes: &[u8], at: usize, number: u64) -> Option<Message> {
         return None;
     }
 
-    let (_page, rest) = decode_varint(rest)?;
+    let (page, rest) = decode_varint(rest)?;
     let header_len = input.len() - rest.len();
     let body = rest.get(..usize::try_from(body_len).ok()?)?;
 
@@ -368,11 +372,11 @@ fn parse_message(bytes: &[u8], at: usize, number: u64) -> Option<Message> {
     hasher.update(body);
     hasher.update(input.get(CRC_BYTES..header_len)?);
     let is_intact = hasher.finalize() == !u32::from_le_bytes(*crc);
-    Some(Message { kind, end: at + header_len + body.len(), is_intact })
+    Some(Message { kind, page, end: at + header_len + body.len(), is_intact })
 }
 
 /// Decodes one of sled's variable-length integers, whose first byte selects the form. Returns the integer and the remaining bytes.
-fn decode_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+pub(super) fn decode_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     // The two- and three-byte forms store the difference from these values.
     const TWO_BYTE_BASE: u64 = 240;
     const THREE_BYTE_BASE: u64 = 2288;

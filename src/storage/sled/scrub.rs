@@ -61,7 +61,7 @@ impl Sled {
             let current = self.dir.join(CURRENT);
             decode_current(&current, &uncached::read_all(&current)?)?;
             // Add `conf` explicitly, because the listing would silently omit it if it were missing.
-            small_files(&generation).chain([generation.join("conf")]).try_for_each(|file| verify_small_file(&file))?;
+            small_files(&generation).chain([generation.join("conf")]).try_for_each(|file| verify_small_file(&file).map(drop))?;
         }
 
         let path = generation.join("db");

@@ -5,6 +5,14 @@
 //! another log. sled then fails, or overwrites intact pages. Such a summary is removed before opening, and the history's checksums then
 //! decide whether the state is intact.
 //!
+//! ```text
+//! summary   log position, varint, the pages in the order of their numbers, 8-byte length, crc32
+//! page      1-byte count, and that many times: message, varint. A free page has the count 0, and one message without the varint
+//! message   log position, 1 byte that is 1 for a blob, varint, and for a blob another log position
+//! ```
+//!
+//! A log position is a little-endian i64.
+//!
 //! # Invariants
 //! - An intact summary is removed only if the log contradicts it. The log alone may not suffice: sled clears unused segments once it has
 //!   written a summary. Without that summary, sled may start at a cleared segment, take the whole log for empty, and erase it.
@@ -12,7 +20,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::log_check::{LogFindings, cannot_have_ended_at};
+use bytes::Bytes;
+
+use super::log_check::{LogFindings, contradicts, decode_varint};
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, retry_read};
 use crate::storage::files::list_with_prefix;
@@ -28,12 +38,13 @@ pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Verifies one of the [`small_files`]. Each ends in a CRC-32. In a summary, an 8-byte length precedes that checksum, and is not covered by
-/// it.
-pub(super) fn verify_small_file(path: &Path) -> Result<()> {
-    let bytes = uncached::read_all(path)?;
-    let uncovered = if path.ends_with("conf") { 0 } else { 8 };
-    match bytes.split_last_chunk() {
-        Some((body, crc)) if crc32fast::hash(&body[..body.len().saturating_sub(uncovered)]) == u32::from_le_bytes(*crc) => Ok(()),
+/// it. Returns the covered bytes.
+pub(super) fn verify_small_file(path: &Path) -> Result<Bytes> {
+    let mut bytes = uncached::read_all(path)?;
+    let crc = bytes.last_chunk().copied().map(u32::from_le_bytes);
+    bytes.truncate(bytes.len().saturating_sub(if path.ends_with("conf") { 4 } else { 12 }));
+    match crc {
+        Some(crc) if crc == crc32fast::hash(&bytes) => Ok(bytes),
         _ => Err(damaged(path, "the checksum does not match")),
     }
 }
@@ -49,12 +60,35 @@ pub(super) fn unusable(path: &Path, log: &LogFindings, segment_bytes: usize) -> 
     let mut unusable = Vec::new();
     for file in small_files(path) {
         let Some(position) = position_of(&file) else { continue };
-        let is_foreign = is_log_intact && retry_read(|| cannot_have_ended_at(&db, segment_bytes, position))?;
-        if is_foreign || matches!(verify_small_file(&file), Err(Error::Corrupt { .. })) {
+        let content = verify_small_file(&file);
+        let is_damaged = matches!(content, Err(Error::Corrupt { .. }));
+        let messages = content.ok().and_then(|content| listed_messages(&content)).unwrap_or_default();
+        if is_damaged || (is_log_intact && retry_read(|| contradicts(&db, segment_bytes, position, &messages))?) {
             unusable.push(file);
         }
     }
     Ok(unusable)
+}
+
+/// The log position and page of each message that a summary lists. `None` if the summary is malformed.
+fn listed_messages(summary: &[u8]) -> Option<Vec<(i64, u64)>> {
+    let (_active_segment, mut rest) = decode_varint(summary.get(8..)?)?;
+    let mut messages = Vec::new();
+    let mut page = 0;
+    while let Some(&count) = rest.split_off_first() {
+        for _ in 0..count.max(1) {
+            let (position, pointer) = rest.split_first_chunk()?;
+            messages.push((i64::from_le_bytes(*position), page));
+
+            let (&is_blob, offset) = pointer.split_first()?;
+            rest = decode_varint(offset)?.1.get(8 * usize::from(is_blob)..)?;
+            if count > 0 {
+                rest = decode_varint(rest)?.1;
+            }
+        }
+        page += 1;
+    }
+    Some(messages)
 }
 
 /// Whether the log needs a summary, because a cleared segment precedes a used one, and has none.

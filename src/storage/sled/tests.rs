@@ -139,6 +139,47 @@ fn copies_open_after_they_were_copied_back_over_their_directory() {
     }
 }
 
+/// Two histories write values of one size to different pages, so their logs end at the same position.
+#[test]
+fn summary_of_another_history_is_recognized_by_its_pages() {
+    let dir = tempdir();
+    let [own, other] = ["own", "other"].map(|name| dir.path().join(name));
+    let write = |state: &Path, batch: &WriteBatch| {
+        let backend = Sled::open(state).unwrap();
+        backend.accept().unwrap();
+        backend.apply(batch).unwrap();
+        backend.sync().unwrap();
+    };
+
+    // The deletes leave free pages, which a summary encodes differently.
+    let batches = [puts(0..600, 1, 300), deletes(200..400), puts([50], 2, 300)];
+    batches[..2].iter().for_each(|batch| write(&own, batch));
+    crate::storage::files::copy_dir(&own, &other).unwrap();
+    write(&own, &batches[2]);
+    write(&other, &puts([150], 2, 300));
+    drop(Sled::open(&other).unwrap());
+
+    let [generation, other] = [&own, &other].map(|state| state.join("gen-0000001"));
+    let unusable = |path: &Path| summary::unusable(path, &Default::default(), generation::SEGMENT_BYTES).unwrap();
+    assert!(unusable(&generation).is_empty() && unusable(&other).is_empty());
+
+    let summary = summary::small_files(&other).find(|file| !file.ends_with("conf")).unwrap();
+    let foreign = generation.join(summary.file_name().unwrap());
+    fs::copy(&summary, &foreign).unwrap();
+    eprintln!(
+        "OLD {}",
+        super::log_check::contradicts(
+            &generation.join("db"),
+            generation::SEGMENT_BYTES,
+            i64::from_str_radix(&foreign.to_str().unwrap().rsplit('.').next().unwrap(), 16).unwrap(),
+            &[]
+        )
+        .unwrap()
+    );
+    assert_eq!(unusable(&generation), [foreign]);
+    assert_eq!(dump(&Sled::open(&own).unwrap()).unwrap(), replay(&batches));
+}
+
 #[test]
 fn layout_and_permissions_match_docs() {
     let dir = tempdir();
