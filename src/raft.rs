@@ -41,7 +41,8 @@ use openraft::EntryPayload;
 use prost::Message;
 
 use crate::error::{ApplyError, Error};
-use crate::proto::etcdserverpb::RequestOp;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal;
 
 pub(crate) mod alarms;
@@ -132,8 +133,16 @@ impl Proposal {
 
     /// The approximate memory of the decoded commands, without their keys and values, which are part of the payload.
     pub fn decoded_bytes(&self) -> usize {
+        fn ops_of(txn: &TxnRequest) -> usize {
+            let branches = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
+                Some(Request::RequestTxn(nested)) => 1 + ops_of(nested),
+                _ => 1,
+            });
+            txn.compare.len() + branches.sum::<usize>()
+        }
+
         let txn_ops = |command: &internal::Command| match &command.op {
-            Some(internal::command::Op::Txn(txn)) => txn.compare.len() + txn.success.len() + txn.failure.len(),
+            Some(internal::command::Op::Txn(txn)) => ops_of(txn),
             _ => 0,
         };
         size_of_val(self.commands()) + self.commands().iter().map(txn_ops).sum::<usize>() * size_of::<RequestOp>()

@@ -408,6 +408,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 
     fn entries(indexes: std::ops::Range<u64>) -> Vec<RaftEntry> {
@@ -447,7 +448,8 @@ mod tests {
     #[test]
     fn recent_entries_count_their_decoded_operations() {
         let ops = vec![RequestOp::default(); RECENT_BYTES / size_of::<RequestOp>() / 2];
-        let txn = internal::command::Op::Txn(TxnRequest { success: ops, ..TxnRequest::default() });
+        let nested = RequestOp { request: Some(Request::RequestTxn(TxnRequest { success: ops, ..TxnRequest::default() })) };
+        let txn = internal::command::Op::Txn(TxnRequest { failure: vec![nested], ..TxnRequest::default() });
         let payload = EntryPayload::Normal(Proposal::new(vec![internal::Command { op: Some(txn), ..internal::Command::default() }]));
 
         let mut recent = RecentEntries::default();

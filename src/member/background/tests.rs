@@ -99,6 +99,16 @@ fn compaction_completes_on_idle_store() {
     assert!(store.get(b"key", 0).unwrap().is_some());
 }
 
+#[test]
+fn unapplied_entries_delay_writes_until_they_are_applied() {
+    let background = start(&open(&Arc::new(Mem::new())), &ReportedFailure::default(), Arc::new(|| Duration::ZERO));
+    let (is_following, backlog) = (true, 1 << 30);
+    background.admit(1 << 20, is_following, backlog).unwrap();
+    background.admit(1, is_following, backlog).unwrap_err();
+    background.admit(1, is_following, 0).unwrap();
+    background.stop();
+}
+
 #[tokio::test]
 async fn empty_append_is_answered_while_writes_are_delayed() {
     let options = HistoryOptions { unwritten_bytes: 1000, ..HistoryOptions::default() };
