@@ -15,7 +15,8 @@
 //! apply. So those reads return *placeholders* instead of payloads, and the applier [loads](load) each entry when its turn comes. The entry
 //! is still in the log then: a purge waits for a snapshot that includes the entry, and a snapshot is installed after the earlier batches.
 //!
-//! Membership entries are the exception if they may have a proposer, because openraft builds the response from the entry that it has read.
+//! Membership entries that were appended since the start are returned whole, because openraft builds its response to a waiting proposer
+//! from the entry that it has read.
 //!
 //! # Damaged entries
 //! openraft stops at any error of its storage, so a damaged entry is hidden from these two readers until the segment is purged:

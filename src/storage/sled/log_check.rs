@@ -226,7 +226,8 @@ pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment_byt
 }
 
 /// Whether the log, which must be intact, contradicts a [summary](super::summary). The summary says that the log once ended at `end`, and
-/// lists `messages` by log position and page. Two histories of a log differ at their ends, so only the last segment before `end` is compared.
+/// lists `messages` by log position and page. Two histories of a log differ at their ends, so only the newest segment that starts
+/// before `end` is compared.
 ///
 /// # Errors
 /// `Io` if the file cannot be read.
@@ -248,7 +249,8 @@ pub(super) fn contradicts(path: &Path, segment_bytes: usize, end: i64, messages:
     }
 
     // The log cannot have ended inside a message, or beyond its last one. Only the newest segment proves the latter, because an older one
-    // may be partly reused, and its successor may be gone. A full segment ends the log on the boundary, just after its last message.
+    // may be partly reused, and its successor may be gone. A message with a wrong checksum does not prove it either. If a segment is nearly
+    // full, sled rounds the end up to the boundary.
     let within = end - start;
     let is_wrong_end = if within < at as i64 {
         !pages.contains_key(&within)

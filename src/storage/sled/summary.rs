@@ -6,12 +6,12 @@
 //! decide whether the state is intact.
 //!
 //! ```text
-//! summary   log position, varint, the pages in the order of their numbers, 8-byte length, crc32
-//! page      1-byte count, and that many times: message, varint. A free page has the count 0, and one message without the varint
-//! message   log position, 1 byte that is 1 for a blob, varint, and for a blob another log position
+//! summary   end of the log, active segment (varint), the pages in the order of their numbers, 8-byte length, crc32
+//! page      1-byte count, and that many times: message, size (varint). A free page has the count 0, and one message without a size
+//! message   log position, 1 byte that is 1 for a blob, file offset (varint), and for a blob another log position
 //! ```
 //!
-//! A log position is a little-endian i64.
+//! Log positions, including the end, are little-endian i64s.
 //!
 //! # Invariants
 //! - An intact summary is removed only if the log contradicts it. The log alone may not suffice: sled clears unused segments once it has
@@ -44,7 +44,7 @@ pub(super) fn verify_small_file(path: &Path) -> Result<Bytes> {
     let crc = bytes.last_chunk().copied().map(u32::from_le_bytes);
     bytes.truncate(bytes.len().saturating_sub(if path.ends_with("conf") { 4 } else { 12 }));
     match crc {
-        Some(crc) if crc == crc32fast::hash(&bytes) => Ok(bytes),
+        Some(crc) if !bytes.is_empty() && crc == crc32fast::hash(&bytes) => Ok(bytes),
         _ => Err(damaged(path, "the checksum does not match")),
     }
 }
@@ -62,6 +62,7 @@ pub(super) fn unusable(path: &Path, log: &LogFindings, segment_bytes: usize) -> 
         let Some(position) = position_of(&file) else { continue };
         let content = verify_small_file(&file);
         let is_damaged = matches!(content, Err(Error::Corrupt { .. }));
+        // A failed read proves nothing, so the summary is then judged by its position alone.
         let messages = content.ok().and_then(|content| listed_messages(&content)).unwrap_or_default();
         if is_damaged || (is_log_intact && retry_read(|| contradicts(&db, segment_bytes, position, &messages))?) {
             unusable.push(file);

@@ -139,7 +139,7 @@ fn copies_open_after_they_were_copied_back_over_their_directory() {
     }
 }
 
-/// Two histories write values of one size to different pages, so their logs end at the same position.
+/// Two histories that write values of one size to different pages often end at the same position.
 #[test]
 fn summary_of_another_history_is_recognized_by_its_pages() {
     let dir = tempdir();
@@ -157,26 +157,19 @@ fn summary_of_another_history_is_recognized_by_its_pages() {
     crate::storage::files::copy_dir(&own, &other).unwrap();
     write(&own, &batches[2]);
     write(&other, &puts([150], 2, 300));
-    drop(Sled::open(&other).unwrap());
 
-    let [generation, other] = [&own, &other].map(|state| state.join("gen-0000001"));
-    let unusable = |path: &Path| summary::unusable(path, &Default::default(), generation::SEGMENT_BYTES).unwrap();
-    assert!(unusable(&generation).is_empty() && unusable(&other).is_empty());
+    let unusable = |path: &Path| summary::unusable(path.parent().unwrap(), &Default::default(), generation::SEGMENT_BYTES).unwrap();
+    let [summary, foreign] = [&own, &other].map(|state| {
+        drop(Sled::open(state).unwrap());
+        summary::small_files(&state.join("gen-0000001")).find(|file| !file.ends_with("conf")).unwrap()
+    });
+    assert!(unusable(&summary).is_empty() && unusable(&foreign).is_empty());
 
-    let summary = summary::small_files(&other).find(|file| !file.ends_with("conf")).unwrap();
-    let foreign = generation.join(summary.file_name().unwrap());
-    fs::copy(&summary, &foreign).unwrap();
-    eprintln!(
-        "OLD {}",
-        super::log_check::contradicts(
-            &generation.join("db"),
-            generation::SEGMENT_BYTES,
-            i64::from_str_radix(&foreign.to_str().unwrap().rsplit('.').next().unwrap(), 16).unwrap(),
-            &[]
-        )
-        .unwrap()
-    );
-    assert_eq!(unusable(&generation), [foreign]);
+    // The file keeps its name, which is the end of this log. Twelve zeros match their checksum, but sled rejects them.
+    for content in [vec![0; 12], fs::read(foreign).unwrap()] {
+        fs::write(&summary, content).unwrap();
+        assert_eq!(unusable(&summary), std::slice::from_ref(&summary));
+    }
     assert_eq!(dump(&Sled::open(&own).unwrap()).unwrap(), replay(&batches));
 }
 
