@@ -348,7 +348,7 @@ impl BackupMaker {
             Err(error) => {
                 tracing::error!(%error, dir = %self.config.dir.display(), "backup failed");
                 if let Some(counters) = counters {
-                    counters.fail(environment::now(), error.to_string());
+                    counters.fail(environment::now(), error.to_string(), kind == BackupKind::Base);
                 }
             }
         }

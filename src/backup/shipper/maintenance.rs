@@ -127,6 +127,9 @@ impl Shipper {
                 self.set_chain(base.name, last);
             }
             catalog = self.read_stored(timeline).await?.catalog;
+        } else {
+            // A base may have failed because a share was mounted again, with this chain on it. No attempt will follow and end the warning.
+            self.member.counters().backups.withdraw_failed_base();
         }
 
         let store = self.maker.store.clone();

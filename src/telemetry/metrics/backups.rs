@@ -94,8 +94,8 @@ pub struct Backups {
     newest: AtomicU64,
     /// The schedule, and the maximum delay until a scheduled backup has started and is visible to this node.
     expected: Mutex<Option<(Timetable, Duration)>>,
-    /// The time and the error of this process's last failed attempt.
-    failure: Mutex<Option<(SystemTime, String)>>,
+    /// The time and the error of this process's last failed attempt, and whether that was a base of continuous backups.
+    failure: Mutex<Option<(SystemTime, String, bool)>>,
     shipping: Mutex<Option<Shipping>>,
     /// The description of each [`StoreProblem`] that exists, indexed by its kind.
     problems: Mutex<[Option<String>; StoreProblem::Other as usize + 1]>,
@@ -118,9 +118,14 @@ impl Backups {
     }
 
     /// Records a failed attempt.
-    pub(crate) fn fail(&self, now: SystemTime, error: String) {
+    pub(crate) fn fail(&self, now: SystemTime, error: String, is_base: bool) {
         self.failed.inc();
-        *lock(&self.failure) = Some((now, error));
+        *lock(&self.failure) = Some((now, error, is_base));
+    }
+
+    /// Forgets the last failure if it was that of a base, because the stored log needs no new base after all.
+    pub(crate) fn withdraw_failed_base(&self) {
+        lock(&self.failure).take_if(|(.., is_base)| *is_base);
     }
 
     /// Sets the backup schedule, regardless of which node runs the backups. A backup becomes visible to this node at most `delay` after it
@@ -183,7 +188,7 @@ impl Backups {
             (now > late + *delay).then_some(due)
         });
         // Report the failure unless some member has made a backup since. If there is no backup, the comparison with `None` is true.
-        let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
+        let failure = lock(&self.failure).clone().filter(|(at, ..)| Some(*at) > newest).map(|(_, error, _)| error);
         let shipping = self.shipping().clone();
         let [stranded, store_problem] = self.store_problems();
         Some(BackupState { newest, missed, failure, shipping, stranded, store_problem })
@@ -226,7 +231,9 @@ mod tests {
         backups.expect(Some(Timetable::Cron(Box::new("0 0 * * MON-FRI".parse().unwrap()))), Duration::from_secs(60));
         let missed = |now| backups.state(now).unwrap().missed;
         assert_eq!((missed(at(5, 61)), missed(at(5, 62))), (None, Some(at(5, 0))));
-        backups.fail(at(5, 1), "no room".into());
+        let is_base = false;
+        backups.fail(at(5, 1), "no room".into(), is_base);
+        backups.withdraw_failed_base();
         assert_eq!(backups.state(at(5, 2)).unwrap().failure.as_deref(), Some("no room"));
         backups.see(Some(at(5, 70)));
         assert_eq!((missed(at(5, 80)), backups.state(at(5, 80)).unwrap().failure), (None, None));

@@ -28,7 +28,10 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const STORES: Suite = Suite {
     test: "store_seeds",
     run,
-    failed_before: &[],
+    failed_before: &[
+        (898_938_475, "a remount interrupted a member's base, and the warning stayed"),
+        (898_938_494, "a remount interrupted a node's base, and the warning stayed"),
+    ],
     required_events: &["Vanishes", "Emptied", "LosesBases", "LosesTail", "odd leaders", "gaps found by maintenance", "stores restored"],
     built_in_bugs: &[],
 };
