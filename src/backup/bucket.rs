@@ -31,6 +31,8 @@
 //!   the name before either has written.
 //! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
 //!   `quorate backup list` verifies it.
+//! - If the store refuses deletions, a damaged upload remains as a [`DISCARDED`] object. If it also refuses overwrites, the upload remains
+//!   listed.
 //! - A crash during the upload leaves uploaded parts behind, and so does a shutdown while the store is unresponsive. Listings do not show
 //!   those parts. Configure the bucket to remove incomplete uploads after a day.
 
@@ -75,6 +77,9 @@ const PART_BYTES: usize = 8 << 20;
 
 /// Size of the first read of a backup; large enough for the header and the first frame, even if they are encrypted.
 const HEADER_BYTES: u64 = 132 << 10;
+
+/// Overwrites a backup that has failed its verification. Listings omit objects of this size, which is too small for a backup.
+const DISCARDED: &str = "damaged upload; delete it\n";
 
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
@@ -435,7 +440,8 @@ impl BackupStore for Bucket {
     fn list(&self) -> Result<Vec<BackupInfo>> {
         // In a backup's name, `PREFIX` is followed by a digit, so list only that range of names. `AFTER_DIGITS` sorts just after `9`.
         let objects = self.client.list("", PREFIX..&format!("{PREFIX}{AFTER_DIGITS}"), OBJECTS_MAX)?;
-        let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
+        let objects = objects.into_iter().filter(|(_, bytes)| *bytes != DISCARDED.len() as u64);
+        let backups = objects.filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
         // `complete` adds each backup's head: from the cache, or else from the closure, which returns `None` for an unreadable backup.
         self.heads.complete(backups.collect(), HEAD_REQUESTS_MAX, |backup| {
             if backup.bytes == 0 {
@@ -581,7 +587,14 @@ impl BackupWriter for ObjectWriter {
     }
 
     fn finish(mut self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
-        self.complete(min_revision, stop).inspect_err(|_| self.abort(AbortMode::Wait))
+        self.complete(min_revision, stop).inspect_err(|error| {
+            // The store may refuse deletions, so overwrite a damaged object first. A listing reads only its head, and would take it for a
+            // good backup: the log would be shipped on top of it, and retention would remove others in its favour.
+            if let (Error::Corrupt { .. }, Some(header)) = (error, &self.header) {
+                let _ = self.client.put(&header.name, &DISCARDED.into());
+            }
+            self.abort(AbortMode::Wait);
+        })
     }
 }
 

@@ -2,8 +2,8 @@
 //! listing needs the head of every backup, and an old store has thousands.
 //!
 //! # Invariants
-//! - Backups are immutable, so an intact head is read only once, unless it is evicted. Each listing retries the heads that were unreadable
-//!   or incomplete.
+//! - Listed backups are immutable, so an intact head is read only once, unless it is evicted. Each listing retries the heads that were
+//!   unreadable or incomplete.
 //! - The clients of a bucket share one cache. Each new client evicts the head of each timeline's newest backup.
 //! - The cache holds only the backups of the last listing.
 

@@ -12,7 +12,7 @@ use quorate::backup::{self, RestoreOptions, Soundness, restore};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{Site, has_saved, until_saved};
+use super::{Site, gauge, has_saved, until_saved};
 
 /// Runs `quorate backup` on the site's store, and returns the exit code and the output.
 fn backup_command(site: &Site, args: &[&str]) -> (i32, String) {
@@ -66,6 +66,42 @@ async fn failing_store_has_not_lost_its_chain() {
     bucket.set(Fault::None);
     let expected = member.stop().await;
     assert_eq!(site.listing().backups.len(), 1);
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+}
+
+#[tokio::test]
+async fn damaged_backup_that_cannot_be_removed_is_not_relied_on() {
+    let mut site = Site::new();
+    site.config.keep = 2;
+    let member = site.start("data").await;
+    // With this much data the damage lies behind the head, which is all that a listing reads.
+    for number in 0..8 {
+        put(&member.client, &format!("key/{number}"), &"v".repeat(500_000)).await;
+    }
+    member.stop().await;
+
+    let bucket = Store::start();
+    bucket.set(Fault::UndeletableDamage);
+    let site = site.with_bucket(&bucket);
+    let member = site.launch("data").await;
+    until("a second base has failed", async || gauge(&member.server, "quorate_backups_failed_total") >= 2.0).await;
+    assert!(member.problems().contains(&"backup-failed".to_owned()));
+    assert!(!has_saved(&member.server, 1));
+
+    bucket.set(Fault::None);
+    until("the warnings end", async || member.problems().is_empty()).await;
+
+    // A damaged backup is neither listed, nor counted by retention.
+    let good = member.backups.back_up().await.unwrap();
+    bucket.set(Fault::UndeletableDamage);
+    put(&member.client, "later", "value").await;
+    member.backups.back_up().await.unwrap_err();
+    assert_eq!(member.backups.status().await.unwrap().backups.last(), Some(&good));
+    bucket.set(Fault::None);
+    member.backups.back_up().await.unwrap();
+    assert!(bucket.objects().iter().any(|name| name.ends_with(&good.name)));
+
+    let expected = member.stop().await;
     assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
 
