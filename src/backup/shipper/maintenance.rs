@@ -127,8 +127,9 @@ impl Shipper {
                 self.set_chain(base.name, last);
             }
             catalog = self.read_stored(timeline).await?.catalog;
-        } else {
+        } else if self.report(|shipping| shipping.failure.is_none()) == Some(true) {
             // A base may have failed because a share was mounted again, with this chain on it. No attempt will follow and end the warning.
+            // As long as the shipping fails, though, a base may still be needed to replace purged entries.
             self.member.counters().backups.withdraw_failed_base();
         }
 

@@ -72,13 +72,20 @@ pub(crate) struct BackupState {
     pub newest: Option<SystemTime>,
     /// The first scheduled time after the newest backup, if the backup for that time is overdue.
     pub missed: Option<SystemTime>,
-    /// The error of this process's last attempt, unless a backup has been made since.
+    /// The error of this process's last attempt, unless a backup has been made since, or it was a base that is no longer needed.
     pub failure: Option<String>,
     pub shipping: Option<Shipping>,
     /// The description of [`StoreProblem::Stranded`], if that problem exists.
     pub stranded: Option<String>,
     /// The most serious other [`StoreProblem`].
     pub store_problem: Option<String>,
+}
+
+/// The time and the error of this process's last failed attempt, for each kind of backup.
+#[derive(Clone, Debug, Default)]
+struct Failures {
+    regular: Option<(SystemTime, String)>,
+    base: Option<(SystemTime, String)>,
 }
 
 /// Backup counters and timestamps. All times are seconds since the Unix epoch; 0 means never.
@@ -94,8 +101,7 @@ pub struct Backups {
     newest: AtomicU64,
     /// The schedule, and the maximum delay until a scheduled backup has started and is visible to this node.
     expected: Mutex<Option<(Timetable, Duration)>>,
-    /// The time and the error of this process's last failed attempt, and whether that was a base of continuous backups.
-    failure: Mutex<Option<(SystemTime, String, bool)>>,
+    failures: Mutex<Failures>,
     shipping: Mutex<Option<Shipping>>,
     /// The description of each [`StoreProblem`] that exists, indexed by its kind.
     problems: Mutex<[Option<String>; StoreProblem::Other as usize + 1]>,
@@ -114,18 +120,20 @@ impl Backups {
     /// Records a successful backup. The backup counts as the newest even if an earlier backup has a later timestamp.
     pub(crate) fn note(&self, made: SystemTime) {
         self.newest.store(seconds(made), Ordering::Relaxed);
-        *lock(&self.failure) = None;
+        *lock(&self.failures) = Failures::default();
     }
 
     /// Records a failed attempt.
     pub(crate) fn fail(&self, now: SystemTime, error: String, is_base: bool) {
         self.failed.inc();
-        *lock(&self.failure) = Some((now, error, is_base));
+        let mut failures = lock(&self.failures);
+        let last = if is_base { &mut failures.base } else { &mut failures.regular };
+        *last = Some((now, error));
     }
 
-    /// Forgets the last failure if it was that of a base, because the stored log needs no new base after all.
+    /// Forgets the failure of a base, because the stored log needs no new base after all.
     pub(crate) fn withdraw_failed_base(&self) {
-        lock(&self.failure).take_if(|(.., is_base)| *is_base);
+        lock(&self.failures).base = None;
     }
 
     /// Sets the backup schedule, regardless of which node runs the backups. A backup becomes visible to this node at most `delay` after it
@@ -173,7 +181,7 @@ impl Backups {
         for kind in [StoreProblem::Stranded, StoreProblem::ChainLost, StoreProblem::Other] {
             self.set_problem(kind, None);
         }
-        *lock(&self.failure) = None;
+        *lock(&self.failures) = Failures::default();
     }
 
     /// Returns the state for the status page, or `None` if backups are not enabled.
@@ -187,8 +195,9 @@ impl Backups {
             let late = schedule.next(due).map_or(due + GRACE, |next| next.min(due + GRACE));
             (now > late + *delay).then_some(due)
         });
-        // Report the failure unless some member has made a backup since. If there is no backup, the comparison with `None` is true.
-        let failure = lock(&self.failure).clone().filter(|(at, ..)| Some(*at) > newest).map(|(_, error, _)| error);
+        // Report the later failure unless some member has made a backup since. If there is no backup, the comparison with `None` is true.
+        let Failures { regular, base } = lock(&self.failures).clone();
+        let failure = regular.max(base).filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
         let shipping = self.shipping().clone();
         let [stranded, store_problem] = self.store_problems();
         Some(BackupState { newest, missed, failure, shipping, stranded, store_problem })
@@ -233,10 +242,24 @@ mod tests {
         assert_eq!((missed(at(5, 61)), missed(at(5, 62))), (None, Some(at(5, 0))));
         let is_base = false;
         backups.fail(at(5, 1), "no room".into(), is_base);
-        backups.withdraw_failed_base();
         assert_eq!(backups.state(at(5, 2)).unwrap().failure.as_deref(), Some("no room"));
         backups.see(Some(at(5, 70)));
         assert_eq!((missed(at(5, 80)), backups.state(at(5, 80)).unwrap().failure), (None, None));
+    }
+
+    #[test]
+    fn withdrawal_of_a_failed_base_keeps_the_failure_of_a_regular_backup() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let backups = Backups::default();
+        backups.begin(at(1), None);
+        let failure = || backups.state(at(9)).unwrap().failure;
+
+        for (seconds, error, is_base) in [(2, "regular", false), (3, "base", true)] {
+            backups.fail(at(seconds), error.into(), is_base);
+            assert_eq!(failure().as_deref(), Some(error));
+        }
+        backups.withdraw_failed_base();
+        assert_eq!(failure().as_deref(), Some("regular"));
     }
 
     #[test]
