@@ -590,7 +590,7 @@ impl BackupWriter for ObjectWriter {
         self.complete(min_revision, stop).inspect_err(|error| {
             // The store may refuse deletions, so overwrite a damaged object first. A listing reads only its head, and would take it for a
             // good backup: the log would be shipped on top of it, and retention would remove others in its favour.
-            if let (Error::Corrupt { .. }, Some(header)) = (error, &self.header) {
+            if let (Error::Corrupt { .. } | Error::Format { .. }, Some(header)) = (error, &self.header) {
                 let _ = self.client.put(&header.name, &DISCARDED.into());
             }
             self.abort(AbortMode::Wait);
