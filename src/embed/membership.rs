@@ -79,7 +79,7 @@ use tokio::sync::{mpsc, oneshot};
 
 #[allow(deprecated)]
 pub use self::compat::change_servers;
-use super::admin::Admin;
+use super::admin::{Admin, is_unknown_client};
 pub use super::bootstrap::paxos::MembershipChange;
 use crate::embed::cluster::context::NodeContext;
 use crate::error::{Error, Result};
@@ -121,13 +121,18 @@ pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, m
 
 /// Executes a change on this node's server, or forwards it to another server if this node cannot execute it.
 async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Result<()> {
-    match node.admin.submit(change.clone()).await {
+    let refusal = match node.admin.submit(change.clone()).await {
         // `NOT_READY` means that this node cannot execute the change, for example because it runs no server. Forward it below.
-        Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => {}
+        Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => None,
+        // Another server may know the client. If none answers, this refusal stands.
+        Err(err) if is_unknown_client(&change, &err) => Some(err),
         outcome => return outcome,
-    }
+    };
 
     let known = node.known().ok_or(Error::Stopped)?;
     let servers = known.servers.into_iter().map(|server| server.peer_url).collect();
-    Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await
+    match (Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await, refusal) {
+        (Err(Error::Unavailable(_)), Some(refusal)) => Err(refusal),
+        (outcome, _) => outcome,
+    }
 }

@@ -6,10 +6,12 @@ use harness::{eventually, until};
 use quorate::Error;
 use quorate::backup::RestoreOptions;
 use quorate::client::WatchMessage;
+use quorate::embed::admin::{Admin, NodeSummary};
+use quorate::embed::membership::MembershipChange;
 use quorate::embed::{Access, Backend, BackupConfig, EmbedConfig, Node, Role, restore_with};
 use quorate::proto::etcdserverpb::WatchCreateRequest;
 
-use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_role, until_servers};
+use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_listed, until_role, until_servers};
 
 fn copies_aside(config: &EmbedConfig) -> usize {
     let entries = std::fs::read_dir(&config.data_dir).unwrap().map(Result::unwrap);
@@ -189,4 +191,34 @@ async fn node_advertises_a_name_and_listens_elsewhere() {
         matches!(refused, Error::Io { .. }) && refused.to_string().contains("ADVERTISE_IP must be an address of this machine"),
         "{refused}"
     );
+}
+
+/// A server that has just restarted has not heard from every client yet. Here it never does, because the client is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn client_is_found_by_name_although_the_first_server_has_restarted() {
+    let (_site, configs) = configs(4, 3).await;
+    let mut nodes = supervise(&configs).await;
+    let is_listed = |listed: &[NodeSummary]| listed.iter().any(|node| node.name == "n3");
+    let mut at_second = configs[1].clone();
+    at_second.join = vec![address(&configs[1])];
+    until_listed(&at_second, "the second server knows the client", is_listed).await;
+
+    nodes.remove(3).shutdown().await.unwrap();
+    restart(&mut nodes, 0, &configs[0]).await;
+    let admin = Admin::new(&configs[0]).unwrap();
+    admin.wait_until_redundant(TIMEOUT).await.unwrap();
+    until_listed(&configs[0], "the first server answers", |listed| !is_listed(listed)).await;
+
+    let replace = MembershipChange::Replace { server: "n2".into(), by: "n3".into(), even_alive: true };
+    for refusal in [admin.change(&replace).await, admin.drain("n3").await] {
+        let refusal = refusal.unwrap_err().to_string();
+        assert!(refusal.contains(&format!("at {}", address(&configs[3]))), "{refusal}");
+    }
+
+    let refusal = nodes[0].remove("n4").await.unwrap_err().to_string();
+    assert!(refusal.contains("no client has that name"), "{refusal}");
+    nodes[0].remove("n3").await.unwrap();
+    until_listed(&at_second, "the client is removed", |listed| !is_listed(listed)).await;
+    stop_all(nodes).await;
 }
