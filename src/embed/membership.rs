@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The *host* is the program that embeds a node, and a *client* is a node that is not a server. Any node accepts a change from its host; a
-//! client forwards the change to a server. The server checks that the change is possible (see below), and writes it to the Raft log. From
-//! then on the current leader carries it out, even if servers restart in the meantime. Here a cluster with the one server `a` grows by the
-//! clients `b` and `c`:
+//! client forwards the change to a server, and a server forwards the removal of a node that it does not know. The server checks that the
+//! change is possible (see below), and writes it to the Raft log. From then on the current leader carries it out, even if servers restart
+//! in the meantime. Here a cluster with the one server `a` grows by the clients `b` and `c`:
 //!
 //! ```text
 //! in the Raft log                   on the nodes b and c
