@@ -52,8 +52,10 @@ pub enum Fault {
     ObjectLock,
     /// Refuses to delete objects.
     Undeletable,
-    /// Both `Damage` and `Undeletable`.
-    UndeletableDamage,
+    /// Both `Damage` and `Undeletable`. The bit is in the middle of the object, or else in its first byte.
+    UndeletableDamage {
+        is_at_start: bool,
+    },
     /// Refuses every request because of the client's clock.
     Skewed,
     /// Takes two seconds to receive a large upload.
@@ -325,7 +327,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         (_, "GET") if lock(state).archived.contains(&key) => Some(("409 Conflict", "BlobArchived", "")),
         (Fault::Throttled(limit), _) if !lock(state).accept(limit) => Some(("429 Too Many Requests", "TooManyRequests", "")),
         (Fault::Skewed, _) => Some(("403 Forbidden", "RequestTimeTooSkewed", "")),
-        (Fault::Undeletable | Fault::UndeletableDamage, "DELETE") => Some(("403 Forbidden", "AccessDenied", "")),
+        (Fault::Undeletable | Fault::UndeletableDamage { .. }, "DELETE") => Some(("403 Forbidden", "AccessDenied", "")),
         (Fault::ObjectLock, "PUT") if !headers.contains_key("x-amz-checksum-sha256") => {
             Some(("400 Bad Request", "InvalidRequest", "Content-MD5 or a checksum is required with Object Lock"))
         }
@@ -346,9 +348,9 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         return reply(&stream, "403 Forbidden", &[], b"<Error><Code>AccessDenied</Code></Error>", true);
     }
     let kept = |mut bytes: Vec<u8>| {
-        if matches!(fault, Fault::Damage | Fault::UndeletableDamage) && bytes.len() > 4096 {
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 1;
+        if matches!(fault, Fault::Damage | Fault::UndeletableDamage { .. }) && bytes.len() > 4096 {
+            let at = if fault == (Fault::UndeletableDamage { is_at_start: true }) { 0 } else { bytes.len() / 2 };
+            bytes[at] ^= 1;
         }
         bytes::Bytes::from(bytes)
     };

@@ -81,7 +81,7 @@ async fn damaged_backup_that_cannot_be_removed_is_not_relied_on() {
     member.stop().await;
 
     let bucket = Store::start();
-    bucket.set(Fault::UndeletableDamage);
+    bucket.set(Fault::UndeletableDamage { is_at_start: false });
     let site = site.with_bucket(&bucket);
     let member = site.launch("data").await;
     until("a second base has failed", async || gauge(&member.server, "quorate_backups_failed_total") >= 2.0).await;
@@ -93,10 +93,12 @@ async fn damaged_backup_that_cannot_be_removed_is_not_relied_on() {
 
     // A damaged backup is neither listed, nor counted by retention.
     let good = member.backups.back_up().await.unwrap();
-    bucket.set(Fault::UndeletableDamage);
-    put(&member.client, "later", "value").await;
-    member.backups.back_up().await.unwrap_err();
-    assert_eq!(member.backups.status().await.unwrap().backups.last(), Some(&good));
+    for is_at_start in [false, true] {
+        bucket.set(Fault::UndeletableDamage { is_at_start });
+        put(&member.client, "later", "value").await;
+        member.backups.back_up().await.unwrap_err();
+        assert_eq!(member.backups.status().await.unwrap().backups.last(), Some(&good));
+    }
     bucket.set(Fault::None);
     member.backups.back_up().await.unwrap();
     assert!(bucket.objects().iter().any(|name| name.ends_with(&good.name)));
