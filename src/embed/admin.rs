@@ -31,7 +31,7 @@ use super::probe::nodes::ADDRESSES_MAX;
 use super::security::Security;
 use crate::client::RemoteOptions;
 use crate::config::{INTERNET, source_ip};
-use crate::embed::cluster::refusal::{AMBIGUOUS, NO_SUCH_CLIENT, NOT_A_NODE, UNREACHABLE, not_embedded};
+use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_embedded};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::net::tls::NodeKey;
@@ -92,7 +92,7 @@ pub struct NodeSummary {
     pub address: String,
     /// Its release; empty if unknown, as for releases up to 0.1.1.
     pub version: String,
-    /// The time since the server last heard from the node; `None` if there has been no contact since the server started.
+    /// The time since the last known contact with the node; `None` for a server that the answering one has not heard from.
     pub last_contact: Option<Duration>,
 }
 
@@ -116,23 +116,6 @@ impl NodeSummary {
             last_contact: listed.last_contact_ms_ago.map(Duration::from_millis),
         })
     }
-
-    fn is(&self, name_or_id: &str) -> bool {
-        self.name == name_or_id || self.id == name_or_id
-    }
-}
-
-/// The nodes that a server has listed, servers first.
-fn summaries(outcome: &Outcome) -> Vec<NodeSummary> {
-    let mut nodes: Vec<NodeSummary> = outcome.nodes.iter().cloned().filter_map(NodeSummary::new).collect();
-    nodes.sort_by(|a, b| (a.role == Role::Client, &a.name, &a.address).cmp(&(b.role == Role::Client, &b.name, &b.address)));
-    nodes
-}
-
-/// Whether a server has refused to remove a node that it does not know. Another server may have heard from that node.
-pub(super) fn is_unknown_client(change: &MembershipChange, error: &Error) -> bool {
-    matches!(change, MembershipChange::Remove { .. })
-        && matches!(error, Error::Ineligible { reason, what } if reason == NOT_A_NODE || what.contains(NO_SUCH_CLIENT))
 }
 
 /// A request to a node.
@@ -236,18 +219,21 @@ impl Admin {
             MembershipChange::Replace { by, .. } => self.replace_names(std::slice::from_mut(by)).await?,
             MembershipChange::Remove { .. } => {}
         }
-        let is_final = |outcome: &Result<Outcome>| !outcome.as_ref().is_err_and(|err| is_unknown_client(&change, err));
-        with_runtime(self.try_addresses(&Request::Change(change.clone()), is_final)).await.map(drop)
+        self.send_to_server(&Request::Change(change)).await.map(drop)
     }
 
     /// Replaces each entry that is the name or id of a node in [`nodes`](Self::nodes) by that node's address. Other entries are left for
     /// the server to resolve.
     async fn replace_names(&self, entries: &mut [String]) -> Result<()> {
-        let is_address = |entry: &str| entry.contains(':') || entry.parse::<IpAddr>().is_ok();
-        for entry in entries.iter_mut().filter(|entry| !is_address(entry)) {
-            // An error is ignored: releases up to 0.1.1 cannot list their nodes, and any other failure recurs with the change itself.
-            let nodes = self.search_nodes(|node| node.is(entry) && node.role == Role::Client).await.unwrap_or_default();
-            let mut named: Vec<&NodeSummary> = nodes.iter().filter(|node| node.is(entry)).collect();
+        let is_address = |entry: &String| entry.contains(':') || entry.parse::<IpAddr>().is_ok();
+        if entries.iter().all(is_address) {
+            return Ok(());
+        }
+
+        // An error is ignored: releases up to 0.1.1 cannot list their nodes, and any other failure recurs with the change itself.
+        let nodes = self.nodes().await.unwrap_or_default();
+        for entry in entries {
+            let mut named: Vec<&NodeSummary> = nodes.iter().filter(|node| node.name == *entry || node.id == *entry).collect();
             // A machine that has lost its data is listed twice: as a dead server, and as a client.
             if named.iter().any(|node| node.role == Role::Client) {
                 named.retain(|node| node.role == Role::Client);
@@ -267,19 +253,16 @@ impl Admin {
         Ok(())
     }
 
-    /// Lists the servers, and the clients that the answering server has heard from since its start, unless they have been silent for a day.
-    /// Servers come first. Needs no quorum.
+    /// Lists the servers, and the clients that were heard from in the last day. A restart of the only server, or of all at once, clears
+    /// the clients until they report again. Servers come first. Needs no quorum.
     ///
     /// # Errors
     /// See [`Admin`].
     pub async fn nodes(&self) -> Result<Vec<NodeSummary>> {
-        self.send_to_server(&Request::Command(Kind::List(Hello {}))).await.map(|outcome| summaries(&outcome))
-    }
-
-    /// As [`nodes`](Self::nodes), but prefers a server that lists a wanted node. One that has just started has not heard from all clients.
-    async fn search_nodes(&self, is_wanted: impl Fn(&NodeSummary) -> bool) -> Result<Vec<NodeSummary>> {
-        let is_final = |outcome: &Result<Outcome>| outcome.as_ref().is_ok_and(|outcome| summaries(outcome).iter().any(&is_wanted));
-        with_runtime(self.try_addresses(&Request::Command(Kind::List(Hello {})), is_final)).await.map(|outcome| summaries(&outcome))
+        let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await?.nodes;
+        let mut nodes: Vec<NodeSummary> = listed.into_iter().filter_map(NodeSummary::new).collect();
+        nodes.sort_by(|a, b| (a.role == Role::Client, &a.name, &a.address).cmp(&(b.role == Role::Client, &b.name, &b.address)));
+        Ok(nodes)
     }
 
     /// Drains the node with this name, address or id, as [`Node::drain`](super::Node::drain) does, and waits until it is a client.
@@ -293,9 +276,8 @@ impl Admin {
     async fn drain_and_wait(&self, name: &str) -> Result<()> {
         // If `name` is not a valid address, the empty string matches no node's address.
         let address = address(name, self.peer_port).unwrap_or_default();
-        let is_meant = |node: &NodeSummary| node.is(name) || node.address == address;
-        let mut nodes = self.search_nodes(is_meant).await?;
-        nodes.retain(is_meant);
+        let mut nodes = self.nodes().await?;
+        nodes.retain(|node| node.name == name || node.id == name || node.address == address);
         let node = match &nodes[..] {
             [node] => node,
             [] => return Err(ineligible(NOT_A_NODE, format!("no node is named {name:?}; see `quorate node list`"))),
@@ -380,12 +362,10 @@ impl Admin {
 
     /// Finds a server and sends it the request. Tries the configured addresses first, then the server addresses that those nodes report.
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
-        with_runtime(self.try_addresses(request, |_| true)).await
+        with_runtime(self.try_addresses(request)).await
     }
 
-    /// Asks one server after another until an outcome `is_final`. If none is, returns the first.
-    async fn try_addresses(&self, request: &Request, is_final: impl Fn(&Result<Outcome>) -> bool) -> Result<Outcome> {
-        let mut first = None;
+    async fn try_addresses(&self, request: &Request) -> Result<Outcome> {
         let mut tried = Vec::new();
         let mut cluster = self.cluster;
         let mut next: VecDeque<String> = self.first_urls(LOOKUP_TIMEOUT).await.into();
@@ -408,21 +388,14 @@ impl Admin {
                 }
                 Ok(NodeResponse::Present { who, standing, known, ticket }) => {
                     // Queue the servers that this node knows, each only once.
-                    let servers = known.servers.iter().map(|server| server.peer_url.clone());
+                    let servers = known.servers.into_iter().map(|server| server.peer_url);
                     next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
                     match standing {
-                        // A server that is not ready has not acted on the request. The caller judges any other outcome.
+                        // Try the next address only if this server is not ready. After any other outcome the request may have taken effect,
+                        // or another server would refuse it too.
                         NodeStanding::Server => match send(&mut client, who.node, ticket, request).await {
                             Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
-                            outcome if is_final(&outcome) => return outcome,
-                            _ if first.is_some() => continue,
-                            outcome => {
-                                // Only the other servers can know more, and each dead machine in `JOIN` would cost a timeout.
-                                let others = known.servers.into_iter().filter(|server| server.node != who.node);
-                                next = others.map(|server| server.peer_url).collect();
-                                first = Some(outcome);
-                                continue;
-                            }
+                            outcome => return outcome,
                         },
                         // An `Enlisted` node was promoted, but runs no server before its next start.
                         NodeStanding::Client | NodeStanding::Enlisted => "it is a client".to_owned(),
@@ -433,7 +406,7 @@ impl Admin {
             };
             tried.push(format!("{url}: {failure}"));
         }
-        first.unwrap_or_else(|| Err(Error::Unavailable(tried.join("; "))))
+        Err(Error::Unavailable(tried.join("; ")))
     }
 
     /// The peer URLs at which a search begins: first the DNS records of each name in `JOIN` that stands for several machines (a *pool*),

@@ -287,7 +287,7 @@ impl Report {
         self.facts().expiries.into_iter().filter_map(|expiry| expiry.warning(environment::now()))
     }
 
-    /// As [`notes`](Self::notes), plus the client nodes that this server has heard from. They take longer to collect.
+    /// As [`notes`](Self::notes), plus the client nodes that this server has heard of. They take longer to collect.
     pub fn server_notes(&self) -> NodeNotes {
         NodeNotes { clients: self.facts().node.upgrade().map(|node| warnings::clients(&node)), ..self.notes() }
     }

@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The *host* is the program that embeds a node, and a *client* is a node that is not a server. Any node accepts a change from its host; a
-//! client forwards the change to a server, and a server forwards the removal of a node that it does not know. The server checks that the
-//! change is possible (see below), and writes it to the Raft log. From then on the current leader carries it out, even if servers restart
-//! in the meantime. Here a cluster with the one server `a` grows by the clients `b` and `c`:
+//! client forwards the change to a server. The server checks that the change is possible (see below), and writes it to the Raft log. From
+//! then on the current leader carries it out, even if servers restart in the meantime. Here a cluster with the one server `a` grows by the
+//! clients `b` and `c`:
 //!
 //! ```text
 //! in the Raft log                   on the nodes b and c
@@ -79,7 +79,7 @@ use tokio::sync::{mpsc, oneshot};
 
 #[allow(deprecated)]
 pub use self::compat::change_servers;
-use super::admin::{Admin, is_unknown_client};
+use super::admin::Admin;
 pub use super::bootstrap::paxos::MembershipChange;
 use crate::embed::cluster::context::NodeContext;
 use crate::error::{Error, Result};
@@ -121,18 +121,13 @@ pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, m
 
 /// Executes a change on this node's server, or forwards it to another server if this node cannot execute it.
 async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Result<()> {
-    let refusal = match node.admin.submit(change.clone()).await {
+    match node.admin.submit(change.clone()).await {
         // `NOT_READY` means that this node cannot execute the change, for example because it runs no server. Forward it below.
-        Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => None,
-        // Another server may know the client. If none answers, this refusal stands.
-        Err(err) if is_unknown_client(&change, &err) => Some(err),
+        Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => {}
         outcome => return outcome,
-    };
+    }
 
     let known = node.known().ok_or(Error::Stopped)?;
     let servers = known.servers.into_iter().map(|server| server.peer_url).collect();
-    match (Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await, refusal) {
-        (Err(Error::Unavailable(_)), Some(refusal)) => Err(refusal),
-        (outcome, _) => outcome,
-    }
+    Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await
 }

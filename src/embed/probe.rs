@@ -8,8 +8,9 @@
 //! | peer port of all nodes | `nodes`: an [exchange](crate::embed::exchange) of reports, every one to ten seconds | the servers and their addresses, foreign clusters, certificates, the entries of JOIN |
 //!
 //! Each prober is one task, with one client for each address. The clients of a large cluster poll less often, and keep fewer connections
-//! ([`pace`](super::cluster::pace)).
+//! ([`pace`](super::cluster::pace)). A starting server also fetches the other servers' lists of [`clients`].
 
+mod clients;
 pub(super) mod foreign;
 mod latency;
 pub(super) mod nodes;

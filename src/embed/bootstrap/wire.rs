@@ -267,7 +267,7 @@ pub(crate) fn node_to(candidate: &NodeInfo) -> proto::Candidate {
 }
 
 /// Decodes a founder, or a node that may become a founder.
-fn founder_from(candidate: proto::Candidate) -> Option<NodeInfo> {
+pub(crate) fn founder_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     server_from(candidate).filter(|candidate| is_name(&candidate.name))
 }
 

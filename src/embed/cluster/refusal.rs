@@ -20,9 +20,6 @@ pub(in crate::embed) const NOT_SUPERVISED: &str = "NotSupervised";
 const FAILED: &str = "Failed";
 const NOT_EMBEDDED: &str = "NotEmbedded";
 
-/// Part of the text of a refusal to remove an unknown name. Its reason is also that of a member which has just been removed.
-pub(in crate::embed) const NO_SUCH_CLIENT: &str = "no client has that name";
-
 /// The error of a node whose store is an external etcd.
 pub(in crate::embed) fn not_embedded() -> Error {
     ineligible(NOT_EMBEDDED, "the store is an external etcd, which manages its own members")

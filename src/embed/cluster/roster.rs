@@ -1,7 +1,7 @@
 //! The nodes of the cluster that this node has heard from, with their last *reports*: their descriptions of themselves.
 //!
-//! Every node polls every server, so a server's roster has all running nodes within a poll interval. The roster is not persisted. A node
-//! keeps the nodes of diverged clusters in a separate `Roster`.
+//! Every node polls every server, so a server's roster has all running nodes within a poll interval. The roster is not persisted: a
+//! starting server copies the clients from the other servers. A node keeps the nodes of diverged clusters in a separate `Roster`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ const NODES_MAX: usize = 4096;
 
 /// A node counts as up for this long after its last message: more than two of its poll intervals. The time is stretched for a client that
 /// polls less often.
-const RECENT: Duration = Duration::from_secs(25);
+pub(in crate::embed) const RECENT: Duration = Duration::from_secs(25);
 
 /// A client that has been silent for this long is no longer listed. It can still be removed by its name.
 const DEPARTED: Duration = Duration::from_secs(24 * 3600);
@@ -31,7 +31,7 @@ pub(in crate::embed) struct Contact {
     pub who: NodeInfo,
     pub report: Report,
     pub last: Instant,
-    /// The time since which the node has been up continuously.
+    /// The time since which this node has known it to be up continuously.
     pub since: Instant,
     /// A lower bound on how far the node's clock was ahead of this node's when it last responded.
     pub clock_offset_ms: i64,
@@ -44,6 +44,10 @@ impl Contact {
 
     pub fn has_departed(&self) -> bool {
         self.last.elapsed() >= DEPARTED
+    }
+
+    fn is_on_machine_of(&self, who: &NodeInfo) -> bool {
+        self.who.peer_url == who.peer_url && self.who.name == who.name
     }
 
     fn is_recent_at(&self, now: Instant) -> bool {
@@ -63,18 +67,21 @@ impl Roster {
         let before = nodes.get(&who.node).filter(|before| before.is_recent());
         let since = before.map_or(now, |before| before.since);
         let clock_offset_ms = before.map_or(0, |before| before.clock_offset_ms);
+        insert(&mut nodes, Contact { who, report, last: now, since, clock_offset_ms });
+    }
 
-        if !nodes.contains_key(&who.node) {
-            // A client with the same name and address is the same machine before its disk was wiped, so forget it.
-            nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
-            if nodes.len() >= NODES_MAX
-                && let Some((&oldest, _)) = nodes.iter().min_by_key(|(_, contact)| (contact.report.member != 0, contact.last))
-            {
-                nodes.remove(&oldest);
-            }
+    /// Records a message that another server had from a client at the time `last`, unless this node has better information.
+    pub fn note_relayed(&self, who: NodeInfo, report: Report, last: Instant) {
+        let mut nodes = lock(&self.0);
+        let before = nodes.get(&who.node).filter(|before| before.is_recent());
+        let since = before.map_or_else(Instant::now, |before| before.since);
+
+        // The other server may have heard from a copy of the node, which runs elsewhere.
+        let is_elsewhere = before.is_some_and(|before| !before.is_on_machine_of(&who));
+        let is_outdated = nodes.values().any(|other| other.last >= last && (other.who.node == who.node || other.is_on_machine_of(&who)));
+        if !is_elsewhere && !is_outdated {
+            insert(&mut nodes, Contact { who, report, last, since, clock_offset_ms: 0 });
         }
-
-        nodes.insert(who.node, Contact { who, report, last: now, since, clock_offset_ms });
     }
 
     pub fn set_clock_offset(&self, node: NodeId, offset_ms: i64) {
@@ -101,6 +108,19 @@ impl Roster {
     pub fn select(&self, condition: impl Fn(&Contact) -> bool) -> Vec<Contact> {
         lock(&self.0).values().filter(|contact| condition(contact)).cloned().collect()
     }
+}
+
+fn insert(nodes: &mut BTreeMap<NodeId, Contact>, contact: Contact) {
+    if !nodes.contains_key(&contact.who.node) {
+        // A client with the same name and address is the same machine before its disk was wiped, so forget it.
+        nodes.retain(|_, other| !other.is_on_machine_of(&contact.who) || other.report.member != 0);
+        if nodes.len() >= NODES_MAX
+            && let Some((&oldest, _)) = nodes.iter().min_by_key(|(_, other)| (other.report.member != 0, other.last))
+        {
+            nodes.remove(&oldest);
+        }
+    }
+    nodes.insert(contact.who.node, contact);
 }
 
 #[cfg(test)]
@@ -145,5 +165,29 @@ mod tests {
         }
         roster.note(NodeInfo { node: NodeId(2), ..node_info(1) }, Report::default());
         assert_eq!(roster.select(|_| true).iter().map(|contact| contact.who.node).collect::<Vec<_>>(), [NodeId(2)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn relayed_contact_keeps_its_age_and_yields_to_better_ones() {
+        let roster = Roster::default();
+        let relay = |who, last| roster.note_relayed(who, Report::default(), last);
+        let contacts = || roster.select(|_| true).iter().map(|contact| (contact.who.node.0, contact.last)).collect::<Vec<_>>();
+        let start = Instant::now();
+        tokio::time::advance(2 * RECENT).await;
+        let now = Instant::now();
+
+        relay(node_info(1), start + RECENT);
+        relay(node_info(1), start);
+        assert_eq!((contacts(), roster.count_recent()), (vec![(1, start + RECENT)], 0));
+        relay(node_info(1), now - RECENT * 3 / 4);
+        relay(node_info(1), now - RECENT / 2);
+        relay(NodeInfo { node: NodeId(1), ..node_info(2) }, now);
+        assert_eq!((contacts(), roster.count_recent()), (vec![(1, now - RECENT / 2)], 1));
+
+        // Of two nodes on one machine, the one that was heard last remains.
+        relay(NodeInfo { node: NodeId(2), ..node_info(1) }, start);
+        assert_eq!(contacts(), [(1, now - RECENT / 2)]);
+        relay(NodeInfo { node: NodeId(3), ..node_info(1) }, now);
+        assert_eq!(contacts(), [(3, now)]);
     }
 }

@@ -104,7 +104,7 @@ fn claimant_warning(node: &NodeContext) -> Option<String> {
     Some(format!("a server of the older cluster {older:032x} had the same JOIN list, and stops the writes again if it returns"))
 }
 
-/// The clients that a server has heard from. A silent client whose address another node has taken is left out.
+/// The clients that a server has heard of. A silent client whose address another node has taken is left out.
 pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
     let others = node.roster.select(|contact| contact.is_recent()).into_iter().map(|contact| contact.who.peer_url);
     let in_use: BTreeSet<String> = others.chain([node.me().peer_url.clone()]).collect();

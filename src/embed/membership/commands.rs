@@ -80,7 +80,7 @@ async fn status(node: &NodeContext) -> Result<Outcome> {
     Ok(Outcome { status_json: source.status().await.to_json().to_string(), ..Outcome::default() })
 }
 
-/// All members, and all other nodes that this server has heard from in the last day.
+/// All members, and all other nodes that this server has heard of in the last day.
 fn list(node: &NodeContext) -> Vec<ListedNode> {
     let Some(member) = node.member() else { return Vec::new() };
     let Some(known) = node.known() else { return Vec::new() };

@@ -13,7 +13,7 @@ use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, host_port};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeResponse, NodeStanding};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::refusal::{
-    AMBIGUOUS, NO_CLUSTER, NO_SUCH_CLIENT, NOT_A_CLIENT, NOT_A_NODE, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE,
+    AMBIGUOUS, NO_CLUSTER, NOT_A_CLIENT, NOT_A_NODE, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE,
 };
 use crate::embed::cluster::roster::Contact;
 use crate::embed::config::address;
@@ -104,7 +104,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     // or an etcd client. In both cases a ban is enough.
     let id = match find(server, node, port, name) {
         Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
-            let what = format!("{what}; and {NO_SUCH_CLIENT}, see `quorate node list`");
+            let what = format!("{what}; and no client has that name, see `quorate node list`");
             return ban(find_other(node, port, name)?.ok_or(Error::Ineligible { reason, what })?).await;
         }
         found => found?,

@@ -31,6 +31,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Code, Status};
 
+use super::clients;
 use super::foreign::{ForeignCluster, ForeignClusterLog};
 use crate::embed::bootstrap::client::{NodeClient, REQUEST_TIMEOUT, Reply};
 use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeResponse, NodeStanding, Role};
@@ -53,9 +54,9 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// in `ProbeSchedule::frequent` are polled at this interval at other times too.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lower limit of `ProbeSchedule::interval_max`, which is otherwise a third of [`EmbedConfig::replace_after`]. A restarted leader knows
-/// no clients until they poll it, and may need one to replace a server once `replace_after` has passed. With a third of that time between
-/// polls, the leader hears of a client in time even if one poll is lost.
+/// The lower limit of `ProbeSchedule::interval_max`, which is otherwise a third of [`EmbedConfig::replace_after`]. If all servers restart,
+/// the leader knows no clients until they poll it. It may need one to replace a server once `replace_after` has passed. With a third of
+/// that time between polls, the leader hears of a client in time even if one poll is lost.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and
@@ -191,7 +192,7 @@ impl PeerTable {
         servers.min_by_key(|one| one.since).map(|one| one.address.to_owned())
     }
 
-    /// The slowdown for the cluster's size. A server that has just restarted knows few nodes, so the highest reported count is used.
+    /// The slowdown for the cluster's size. A server that has just restarted may know few nodes, so the highest reported count is used.
     fn slowdown(&self) -> Slowdown {
         Slowdown::of_cluster(self.0.values().map(|entry| entry.nodes).max().unwrap_or_default())
     }
@@ -279,6 +280,8 @@ impl NodeProber {
         // The idle connections to other nodes, by URL. A request takes its connection out of the map, and returns it with the reply.
         let mut connections: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
+        let mut asked = clients::Asked::default();
+        let mut copies = FuturesUnordered::new();
         let mut log = ForeignClusterLog::default();
         let began = Instant::now();
         let mut ticks = tokio::time::interval(TICK);
@@ -298,9 +301,18 @@ impl NodeProber {
                     let (client, reply): (NodeClient, Result<Reply, Status>) = (client, reply);
                     if let Ok(reply) = &reply {
                         exchange::absorb(node, reply).await;
+                        if node.role() == Role::Server {
+                            let due = asked.take_due(&node.roster.recent_servers(), reply.response.who());
+                            copies.extend(due.map(|server| clients::copy(node, server)));
+                        }
                     }
                     lock(&self.table).note(client.url(), reply, Instant::now());
                     connections.insert(client.url().to_owned(), client);
+                }
+                Some(outcome) = copies.next() => {
+                    if let Err(server) = outcome {
+                        asked.retry(server);
+                    }
                 }
             }
 

@@ -35,7 +35,7 @@ pub(crate) struct NodeNotes {
     /// Whether this is a standalone member with `initial-cluster-state` set to `auto`, which rejoins by itself after the loss of its data.
     pub is_auto: bool,
     pub has_backup_store: bool,
-    /// The client nodes that a server has heard from in the last day. They are filled in only when a whole [`Status`] is collected.
+    /// The client nodes that a server has heard of in the last day. They are filled in only when a whole [`Status`] is collected.
     pub clients: Option<Clients>,
 }
 

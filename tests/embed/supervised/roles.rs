@@ -1,5 +1,7 @@
 //! Tests of role changes, as seen by the host program.
 
+use std::time::Instant;
+
 use harness::nodes::{get, put, stop_all, until_access, until_refused};
 use harness::ports::free_port;
 use harness::{eventually, until};
@@ -193,32 +195,37 @@ async fn node_advertises_a_name_and_listens_elsewhere() {
     );
 }
 
-/// A server that has just restarted has not heard from every client yet. Here it never does, because the client is down.
+/// A client polls most servers only every ten seconds, and one that is down never does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn client_is_found_by_name_although_the_first_server_has_restarted() {
-    let (_site, configs) = configs(4, 3).await;
+async fn restarted_server_knows_the_clients_at_once() {
+    let (_site, configs) = configs(5, 3).await;
     let mut nodes = supervise(&configs).await;
-    let is_listed = |listed: &[NodeSummary]| listed.iter().any(|node| node.name == "n3");
-    let mut at_second = configs[1].clone();
-    at_second.join = vec![address(&configs[1])];
-    until_listed(&at_second, "the second server knows the client", is_listed).await;
+    let only = |at: usize| {
+        let mut config = configs[at].clone();
+        config.join = vec![address(&config)];
+        config
+    };
+    let find = |listed: &[NodeSummary], name: &str| listed.iter().find(|node| node.name == name).cloned();
+    until_listed(&only(1), "the second server knows the clients", |listed| listed.len() == 5).await;
 
-    nodes.remove(3).shutdown().await.unwrap();
+    nodes.remove(4).shutdown().await.unwrap();
+    let stopped = Instant::now();
     restart(&mut nodes, 0, &configs[0]).await;
-    let admin = Admin::new(&configs[0]).unwrap();
+    let admin = Admin::new(&only(0)).unwrap();
+    until_listed(&only(0), "the first server lists the stopped client", |listed| find(listed, "n4").is_some()).await;
+
+    // A poll that was in flight at the shutdown may have been handled a little later.
+    let silence = stopped.elapsed();
+    let listed = admin.nodes().await.unwrap();
+    assert!(find(&listed, "n4").unwrap().last_contact.unwrap() > silence / 2, "{listed:?}");
+
     admin.wait_until_redundant(TIMEOUT).await.unwrap();
-    until_listed(&configs[0], "the first server answers", |listed| !is_listed(listed)).await;
-
-    let replace = MembershipChange::Replace { server: "n2".into(), by: "n3".into(), even_alive: true };
-    for refusal in [admin.change(&replace).await, admin.drain("n3").await] {
-        let refusal = refusal.unwrap_err().to_string();
-        assert!(refusal.contains(&format!("at {}", address(&configs[3]))), "{refusal}");
-    }
-
-    let refusal = nodes[0].remove("n4").await.unwrap_err().to_string();
-    assert!(refusal.contains("no client has that name"), "{refusal}");
-    nodes[0].remove("n3").await.unwrap();
-    until_listed(&at_second, "the client is removed", |listed| !is_listed(listed)).await;
+    let replace = MembershipChange::Replace { server: "n2".into(), by: "n4".into(), even_alive: true };
+    let refusal = admin.change(&replace).await.unwrap_err().to_string();
+    assert!(refusal.contains(&format!("at {}", address(&configs[4]))), "{refusal}");
+    nodes[0].remove("n4").await.unwrap();
+    admin.drain("n0").await.unwrap();
+    until_servers(&configs[1], &["n1", "n2", "n3"]).await;
     stop_all(nodes).await;
 }
