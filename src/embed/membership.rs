@@ -46,6 +46,7 @@
 //! | `NotAClient` | the node is a server, or was removed |
 //! | `NotEligible` | the node has `KV_ELIGIBLE=false` or a full disk, or was drained |
 //! | `NoClient` | no eligible client is up to take a drained server's place |
+//! | `NotReady` | the server to be drained is starting, and knows no eligible client yet |
 //! | `NotANode` | no node and no credentials have this name or id |
 //! | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |
 //! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses point to the same node; the node was already promoted; another server has the node's address |

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::record_change::change_record;
 use super::{MembershipChange, credentials, execute_or_forward};
+use crate::embed::availability::Access;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Refusal, Role};
 use crate::embed::bootstrap::wire;
@@ -166,6 +167,10 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
     clients.retain(|client| Placement::from(&client.report).is_eligible);
+    if clients.is_empty() && node.availability.get().is_none_or(|current| current.borrow().access == Access::Starting) {
+        return Err(ineligible(reason::NOT_READY, "this server is starting, and knows no eligible client yet; try again"));
+    }
+
     // Prefer clients that accept automatic promotion, and then those with the lowest `rank`: the fewest servers in their zone, then the
     // highest priority. Among equals, prefer the most recently heard, because in a large cluster a dead client still counts as up for
     // minutes. The second sort is stable, so the first one breaks its ties.

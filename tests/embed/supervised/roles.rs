@@ -229,3 +229,15 @@ async fn restarted_server_knows_the_clients_at_once() {
     until_servers(&configs[1], &["n1", "n2", "n3"]).await;
     stop_all(nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn starting_server_does_not_claim_that_no_client_is_up() {
+    let (_site, configs) = configs(1, 1).await;
+    stop_all(supervise(&configs).await).await;
+
+    let node = Node::supervise(configs[0].clone()).await.unwrap();
+    let refusal = node.drain().await.unwrap_err().to_string();
+    assert!(refusal.contains("NotReady") || node.availability().borrow().access != Access::Starting, "{refusal}");
+    until_refused("NoClient", async || node.drain().await).await;
+    node.shutdown().await.unwrap();
+}
