@@ -31,8 +31,8 @@
 //!   the name before either has written.
 //! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
 //!   `quorate backup list` verifies it.
-//! - If the store refuses deletions, a damaged upload remains as a [`DISCARDED`] object. If it also refuses overwrites, the upload remains
-//!   listed.
+//! - If the store refuses deletions, a damaged upload remains as a [`DISCARDED`] object. The upload remains listed if the store also
+//!   refuses overwrites, or fails during the verification. Retention then counts it; the [shipper](super::shipper) replaces such a base.
 //! - A crash during the upload leaves uploaded parts behind, and so does a shutdown while the store is unresponsive. Listings do not show
 //!   those parts. Configure the bucket to remove incomplete uploads after a day.
 

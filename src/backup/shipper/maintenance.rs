@@ -5,7 +5,7 @@
 //!
 //! 1. It lists the current chain. If the store has entries of another history, the round ends, and the shipper begins a new timeline. If an
 //!    object is missing, for example because a bucket's lifecycle rule has removed it, the round ends, and the shipper makes a new base.
-//! 2. If the chain is *full*, that is, too long or too old, it begins a new chain by making a base.
+//! 2. If the chain is *full*, that is, too long or too old, or if its base is unverified, it begins a new chain by making a base.
 //! 3. It removes the segments that none of the newest bases needs.
 //! 4. It checks that a restore from the backup store would need no operator, and otherwise reports a warning.
 
@@ -117,7 +117,7 @@ impl Shipper {
             self.lose_chain(&format!("a part of the log in {}", self.maker.config.dir.display()));
             return Ok(None);
         };
-        if is_full(&chain) {
+        if is_full(&chain) || stored.is_base_unverified {
             let base = self.maker.back_up(BackupKind::Base).await?;
             if self.is_resumed() {
                 // Record the new chain's base and last segment, whose presence `watch_chain` checks regularly. Segments may have been

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
 //! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which preserves them |
-//! | an unbroken log whose base is from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
+//! | an unbroken log whose base is unverified or from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
 //! | anything else | makes a new base |
 //!
 //! The *gap* in the third row is the part of the log between the old chain's end and the new base.
@@ -16,6 +16,8 @@
 //! # Caveats
 //! - A rollback goes unnoticed if the member has since written past the end of the stored log, and has purged that part of its own log. The
 //!   member makes a new base, so the two histories are not mixed, but the earlier history eventually expires.
+//! - The store records only the last attempt to make a backup. A failed base that remains in a bucket passes for verified if a regular
+//!   backup succeeds before the base is retried, and another process then takes over.
 //! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
 use super::{Cursor, Shipper};
@@ -25,6 +27,7 @@ use crate::backup::keys::as_damage;
 use crate::backup::replay::link_of;
 use crate::backup::segment::{TimelineKey, fingerprint};
 use crate::backup::store::{BackupInfo, BackupStore, is_archived, is_missing};
+use crate::config::BackupLocation;
 use crate::error::{Error, Result};
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
@@ -42,6 +45,8 @@ pub(super) struct Stored {
     /// Whether the listed chain must not be continued: its last segment or its base is unreadable, or the base is from another release or
     /// key.
     pub is_chain_unusable: bool,
+    /// Whether a new base is needed because the listed one may have failed its verification.
+    pub is_base_unverified: bool,
 }
 
 impl Shipper {
@@ -124,9 +129,30 @@ impl Shipper {
     /// The listing comes with `made`, the number of backups made so far, so that the supervisor can recognize it as outdated.
     pub(super) async fn read_stored(&self, timeline: TimelineKey) -> Result<Stored> {
         let made = self.member.counters().backups.made.get();
-        let stored = self.maker.read_store(move |store| read(store, timeline)).await?;
+        let mut stored = self.maker.read_store(move |store| read(store, timeline)).await?;
         self.state().listed = Some((made, stored.catalog.clone()));
+
+        if let Some(base) = stored.catalog.current_base(timeline, self.maker.store.keys().encrypts())
+            && !self.is_verified(base).await?
+        {
+            tracing::info!(name = %base.name, "the newest base may not have passed its verification; making another");
+            stored.is_base_unverified = true;
+            stored.superseded_end = stored.chain.take().map(|chain| chain.end).or(stored.superseded_end);
+        }
         Ok(stored)
+    }
+
+    /// Whether a listed base can be taken as verified. A bucket lists a backup before its verification, and keeps it if the uploader
+    /// crashes or fails to remove it. Reading the base again would pause the heartbeats, so the results of the last attempts decide.
+    async fn is_verified(&self, base: &BackupInfo) -> Result<bool> {
+        if !BackupLocation::is_object_store(&self.maker.config.dir) || self.base().as_ref() == Some(&base.name) {
+            return Ok(true);
+        }
+        if self.maker.activity().has_last_base_failed {
+            return Ok(false);
+        }
+        let last = self.maker.read_store(|store| Ok(store.read_last_try())).await?;
+        Ok(last.is_some_and(|last| last.outcome.is_ok_and(|made| made == base.name || last.at > base.created)))
     }
 
     /// Whether the store has entries of the timeline that are not in this member's history. Between the listing and this call, the caller
@@ -180,7 +206,7 @@ fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKe
         Some(chain) if chain.end.index == end && !is_chain_unusable => (Some(chain), None),
         unbroken => (None, unbroken.map(|chain| chain.end)),
     };
-    Ok(Stored { catalog, last, chain, superseded_end, is_chain_unusable })
+    Ok(Stored { catalog, last, chain, superseded_end, is_chain_unusable, is_base_unverified: false })
 }
 
 /// Whether the chain's base was made by this release, and with the current encryption key.

@@ -107,6 +107,43 @@ async fn damaged_backup_that_cannot_be_removed_is_not_relied_on() {
     assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
 
+/// A bucket keeps an unverified base if its uploader crashes, or fails to remove it.
+#[tokio::test]
+async fn base_is_replaced_unless_its_upload_is_known_to_have_succeeded() {
+    let site = Site::new();
+    let member = site.start("data").await;
+    put(&member.client, "large", &"v".repeat(1_000_000)).await;
+    member.stop().await;
+
+    let bucket = Store::start();
+    let site = site.with_bucket(&bucket);
+    let newest = |suffix: &str| bucket.objects().into_iter().rfind(|name| name.ends_with(suffix)).unwrap();
+    // Runs the member until a write is saved, restores that write, and returns the newest base.
+    let run = async || {
+        let member = site.launch("data").await;
+        member.save("key").await;
+        let expected = member.stop().await;
+        assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+        newest(".base")
+    };
+    let first = run().await;
+    assert_eq!(run().await, first);
+    let record = |result: &str| bucket.put(&newest("last-try"), result.as_bytes());
+    record(r#"{"at": 4000000000, "made": "a later backup"}"#);
+    assert_eq!(run().await, first);
+
+    // A crash leaves the result of an earlier attempt.
+    for result in [r#"{"at": 4000000000, "error": "the store has failed"}"#, r#"{"at": 1, "made": "an earlier backup"}"#] {
+        let base = newest(".base");
+        let mut bytes = bucket.get(&base).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        bucket.put(&base, &bytes);
+        record(result);
+        assert_ne!(run().await, base);
+    }
+}
+
 #[tokio::test]
 async fn restart_without_the_share_does_not_create_the_store() {
     let site = Site::new();
