@@ -32,7 +32,7 @@
 //! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
 //!   `quorate backup list` verifies it.
 //! - If the store refuses deletions, a damaged upload remains as a [`DISCARDED`] object. The upload remains listed if the store also
-//!   refuses overwrites, or fails during the verification. Retention then counts it; the [shipper](super::shipper) replaces such a base.
+//!   refuses overwrites, or fails during the verification. Retention then counts it; the [shipper](super::shipper) verifies such a base.
 //! - A crash during the upload leaves uploaded parts behind, and so does a shutdown while the store is unresponsive. Listings do not show
 //!   those parts. Configure the bucket to remove incomplete uploads after a day.
 

@@ -77,8 +77,6 @@ pub(super) struct Activity {
     pub next: Option<SystemTime>,
     /// Why the last removal of expired backups failed, if it did.
     pub pruning_failure: Option<String>,
-    /// Whether this process's last attempt to make a base has failed.
-    pub has_last_base_failed: bool,
     /// The number of regular backups that this process has made.
     regular_backups: u64,
 }
@@ -334,9 +332,6 @@ impl BackupMaker {
             outcome = self.make(begun, kind, retries_successor_check).await;
         }
         let outcome = outcome.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
-        if kind == BackupKind::Base {
-            self.activity().has_last_base_failed = outcome.is_err();
-        }
 
         let counters = self.counters.as_ref().map(|counters| &counters.backups);
         match &outcome {

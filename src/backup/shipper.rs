@@ -96,7 +96,7 @@ struct Cursor {
 struct State {
     /// `None` while another member is on duty.
     cursor: Option<Cursor>,
-    /// The names of the chain's base and last segment. `None` unless the store is believed to have a whole chain up to the cursor.
+    /// The names of the chain's base and last segment. `None` unless the store is believed to have a verified chain up to the cursor.
     chain: Option<presence::ChainEnds>,
     /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
     /// until the shipper has [resumed](resume).
@@ -134,6 +134,8 @@ pub(super) struct Shipper {
     /// Held while entries are uploaded.
     uploading: tokio::sync::Mutex<()>,
     maintenance_due: Notify,
+    /// Unlike `maintenance_due`, this also ends the delay after a round that has found a problem.
+    verification_due: Notify,
     heartbeat_due: Notify,
 }
 
@@ -153,6 +155,7 @@ impl Shipper {
             state: Mutex::default(),
             uploading: Default::default(),
             maintenance_due: Notify::new(),
+            verification_due: Notify::new(),
             heartbeat_due: Notify::new(),
         }))
     }

@@ -5,18 +5,19 @@
 //!
 //! 1. It lists the current chain. If the store has entries of another history, the round ends, and the shipper begins a new timeline. If an
 //!    object is missing, for example because a bucket's lifecycle rule has removed it, the round ends, and the shipper makes a new base.
-//! 2. If the chain is *full*, that is, too long or too old, or if its base is unverified, it begins a new chain by making a base.
+//! 2. It reads an [unverified](super::resume) base back. If that fails, or if the chain is *full*, that is, too long or too old, it begins
+//!    a new chain by making a base.
 //! 3. It removes the segments that none of the newest bases needs.
 //! 4. It checks that a restore from the backup store would need no operator, and otherwise reports a warning.
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{Cursor, Shipper};
-use crate::backup::catalog::Chain;
-use crate::backup::choice;
+use crate::backup::catalog::{Chain, StoredSegment};
 use crate::backup::store::{BackupKind, is_archived};
+use crate::backup::{choice, format};
 use crate::error::{Error, Result};
 use crate::runtime::environment;
 use crate::telemetry::metrics::backups::StoreProblem;
@@ -65,7 +66,7 @@ impl Shipper {
         let mut has_problem = false;
         loop {
             if has_problem {
-                sleep(backoff.next_delay()).await;
+                let _ = timeout(backoff.next_delay(), self.verification_due.notified()).await;
             } else {
                 backoff.reset();
                 let _ = timeout(ROUND_INTERVAL, self.maintenance_due.notified()).await;
@@ -117,7 +118,11 @@ impl Shipper {
             self.lose_chain(&format!("a part of the log in {}", self.maker.config.dir.display()));
             return Ok(None);
         };
-        if is_full(&chain) || stored.is_base_unverified {
+
+        // If the shipper has no base although it has resumed, an earlier verification has failed or is still outstanding.
+        let needs_verification = stored.is_base_unverified || self.base().is_none();
+        let is_base_intact = !needs_verification || self.verify_base(&chain).await;
+        if !is_base_intact || is_full(&chain) {
             let base = self.maker.back_up(BackupKind::Base).await?;
             if self.is_resumed() {
                 // Record the new chain's base and last segment, whose presence `watch_chain` checks regularly. Segments may have been
@@ -125,6 +130,8 @@ impl Shipper {
                 let is_ahead = self.cursor().is_some_and(|cursor| cursor.index > base.point().index);
                 let last = self.state().chain.as_ref().and_then(|ends| ends.last.clone()).filter(|_| is_ahead);
                 self.set_chain(base.name, last);
+                self.state().resumed_from = None;
+                self.report_saved();
             }
             catalog = self.read_stored(timeline).await?.catalog;
         } else if self.report(|shipping| shipping.failure.is_none()) == Some(true) {
@@ -164,6 +171,24 @@ impl Shipper {
         };
         let warning = self.maker.run_tracked(finish).await?;
         Ok(warning.or_else(|| self.state().heartbeat_failure.clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
+    }
+
+    /// Reads the chain's base back, and returns whether it is intact. The chain's writes are reported as saved only if it is.
+    async fn verify_base(&self, chain: &Chain) -> bool {
+        let previous = self.base();
+        let store = self.maker.store.clone();
+        let base = chain.base.clone();
+        let outcome = self.maker.run_tracked(move || format::verify(store.open(&base.name)?, &base.path)).await;
+
+        // The shipper may have abandoned the chain meanwhile, or have begun another.
+        if self.is_resumed() && self.cursor().is_some_and(|cursor| cursor.index > 0) && self.base() == previous {
+            match outcome {
+                Ok(_) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
+                Err(_) => self.state().chain = None,
+            }
+            self.report_saved();
+        }
+        outcome.inspect_err(|error| tracing::warn!(%error, "failed to verify the newest base; making another")).is_ok()
     }
 }
 

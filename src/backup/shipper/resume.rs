@@ -8,16 +8,18 @@
 //! |---|---|
 //! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
 //! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which preserves them |
-//! | an unbroken log whose base is unverified or from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
+//! | an unbroken log whose base is from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
 //! | anything else | makes a new base |
 //!
 //! The *gap* in the third row is the part of the log between the old chain's end and the new base.
 //!
+//! A bucket lists a backup before its verification, and keeps it if the uploader crashes or fails to remove it. The chain of such an
+//! *unverified* base is continued too, but counts as saved only once [maintenance](super::maintenance) has read the base back.
+//!
 //! # Caveats
 //! - A rollback goes unnoticed if the member has since written past the end of the stored log, and has purged that part of its own log. The
 //!   member makes a new base, so the two histories are not mixed, but the earlier history eventually expires.
-//! - The store records only the last attempt to make a backup. A failed base that remains in a bucket passes for verified if a regular
-//!   backup succeeds before the base is retried, and another process then takes over.
+//! - A base passes for verified once a later backup has succeeded. If it is damaged, the revisions between the two may be unrestorable.
 //! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
 use super::{Cursor, Shipper};
@@ -45,7 +47,7 @@ pub(super) struct Stored {
     /// Whether the listed chain must not be continued: its last segment or its base is unreadable, or the base is from another release or
     /// key.
     pub is_chain_unusable: bool,
-    /// Whether a new base is needed because the listed one may have failed its verification.
+    /// Whether the listed base may have failed its verification.
     pub is_base_unverified: bool,
 }
 
@@ -117,6 +119,10 @@ impl Shipper {
         let superseded = stored.superseded_end.map(cursor_at);
 
         match &stored.chain {
+            Some(_) if stored.is_base_unverified => {
+                self.state().chain = None;
+                self.verification_due.notify_one();
+            }
             Some(chain) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
             None => self.state().chain = None,
         }
@@ -132,24 +138,17 @@ impl Shipper {
         let mut stored = self.maker.read_store(move |store| read(store, timeline)).await?;
         self.state().listed = Some((made, stored.catalog.clone()));
 
-        if let Some(base) = stored.catalog.current_base(timeline, self.maker.store.keys().encrypts())
-            && !self.is_verified(base).await?
-        {
-            tracing::info!(name = %base.name, "the newest base may not have passed its verification; making another");
-            stored.is_base_unverified = true;
-            stored.superseded_end = stored.chain.take().map(|chain| chain.end).or(stored.superseded_end);
+        if let Some(base) = stored.catalog.current_base(timeline, self.maker.store.keys().encrypts()) {
+            stored.is_base_unverified = !self.is_verified(base).await?;
         }
         Ok(stored)
     }
 
-    /// Whether a listed base can be taken as verified. A bucket lists a backup before its verification, and keeps it if the uploader
-    /// crashes or fails to remove it. Reading the base again would pause the heartbeats, so the results of the last attempts decide.
+    /// Whether a listed base is known to have passed its verification. A later backup that has passed will do, because a restore of the
+    /// latest state begins with the newest backup.
     async fn is_verified(&self, base: &BackupInfo) -> Result<bool> {
         if !BackupLocation::is_object_store(&self.maker.config.dir) || self.base().as_ref() == Some(&base.name) {
             return Ok(true);
-        }
-        if self.maker.activity().has_last_base_failed {
-            return Ok(false);
         }
         let last = self.maker.read_store(|store| Ok(store.read_last_try())).await?;
         Ok(last.is_some_and(|last| last.outcome.is_ok_and(|made| made == base.name || last.at > base.created)))

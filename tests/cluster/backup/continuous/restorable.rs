@@ -109,7 +109,10 @@ async fn damaged_backup_that_cannot_be_removed_is_not_relied_on() {
 
 /// A bucket keeps an unverified base if its uploader crashes, or fails to remove it.
 #[tokio::test]
-async fn base_is_replaced_unless_its_upload_is_known_to_have_succeeded() {
+async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
+    // The contents of `last-try`. A crash leaves the result of an earlier attempt.
+    const RESULTS: [&str; 3] = [r#"{"at": 4000000000, "error": "the store has failed"}"#, r#"{"at": 1, "made": "an earlier backup"}"#, ""];
+
     let site = Site::new();
     let member = site.start("data").await;
     put(&member.client, "large", &"v".repeat(1_000_000)).await;
@@ -117,30 +120,43 @@ async fn base_is_replaced_unless_its_upload_is_known_to_have_succeeded() {
 
     let bucket = Store::start();
     let site = site.with_bucket(&bucket);
+    site.start("data").await.stop().await;
     let newest = |suffix: &str| bucket.objects().into_iter().rfind(|name| name.ends_with(suffix)).unwrap();
-    // Runs the member until a write is saved, restores that write, and returns the newest base.
-    let run = async || {
-        let member = site.launch("data").await;
+    // With this fault, full backups fail while the small segments are stored intact.
+    let launch_after = async |result: &str| {
+        bucket.put(&newest("last-try"), result.as_bytes());
+        bucket.set(Fault::Damage);
+        site.launch("data").await
+    };
+
+    for result in RESULTS {
+        let member = launch_after(result).await;
         member.save("key").await;
+        assert_eq!(gauge(&member.server, "quorate_backups_failed_total"), 0.0);
         let expected = member.stop().await;
         assert_eq!(site.restored_keys(None).await.unwrap(), expected);
-        newest(".base")
-    };
-    let first = run().await;
-    assert_eq!(run().await, first);
-    let record = |result: &str| bucket.put(&newest("last-try"), result.as_bytes());
-    record(r#"{"at": 4000000000, "made": "a later backup"}"#);
-    assert_eq!(run().await, first);
+    }
 
-    // A crash leaves the result of an earlier attempt.
-    for result in [r#"{"at": 4000000000, "error": "the store has failed"}"#, r#"{"at": 1, "made": "an earlier backup"}"#] {
+    for result in RESULTS {
         let base = newest(".base");
         let mut bytes = bucket.get(&base).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         bucket.put(&base, &bytes);
-        record(result);
-        assert_ne!(run().await, base);
+
+        let member = launch_after(result).await;
+        until("the replacement has failed", async || member.problems().contains(&"backup-failed".to_owned())).await;
+        let shipped = bucket.objects();
+        put(&member.client, "key", "unsaved").await;
+        until("the write is shipped", async || bucket.objects().iter().any(|name| name.contains(".log") && !shipped.contains(name))).await;
+        assert!(!has_saved(&member.server, 1));
+
+        // The retry must not be skipped because another backup has succeeded meanwhile.
+        bucket.set(Fault::None);
+        bucket.put(&newest("last-try"), br#"{"at": 4000000000, "made": "a later backup"}"#);
+        member.save("key").await;
+        let expected = member.stop().await;
+        assert_eq!(site.restored_keys(None).await.unwrap(), expected);
     }
 }
 
