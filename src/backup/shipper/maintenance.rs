@@ -121,9 +121,13 @@ impl Shipper {
 
         // If the shipper has no base although it has resumed, an earlier verification has failed or is still outstanding.
         let needs_verification = stored.is_base_unverified || self.base().is_none();
-        let is_base_intact = !needs_verification || self.verify_base(&chain).await;
-        if !is_base_intact || is_full(&chain) {
-            let base = self.maker.back_up(BackupKind::Base).await?;
+        let defect = if needs_verification { self.verify_base(&chain).await.err() } else { None };
+        if defect.is_some() || is_full(&chain) {
+            let base = match (self.maker.back_up(BackupKind::Base).await, defect) {
+                // The failed backup has a warning of its own.
+                (Err(_), Some(defect)) => return Ok(Some(format!("the newest base cannot be verified, so a restore may fail: {defect}"))),
+                (made, _) => made?,
+            };
             if self.is_resumed() {
                 // Record the new chain's base and last segment, whose presence `watch_chain` checks regularly. Segments may have been
                 // uploaded while the base was made; the last one belongs to the new chain only if it ends after the base.
@@ -173,8 +177,9 @@ impl Shipper {
         Ok(warning.or_else(|| self.state().heartbeat_failure.clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
     }
 
-    /// Reads the chain's base back, and returns whether it is intact. The chain's writes are reported as saved only if it is.
-    async fn verify_base(&self, chain: &Chain) -> bool {
+    /// Reads the chain's base back. The chain's writes are reported as saved only if that succeeds.
+    async fn verify_base(&self, chain: &Chain) -> Result<()> {
+        tracing::info!(name = %chain.base.name, "verifying the newest base");
         let previous = self.base();
         let store = self.maker.store.clone();
         let base = chain.base.clone();
@@ -188,7 +193,7 @@ impl Shipper {
             }
             self.report_saved();
         }
-        outcome.inspect_err(|error| tracing::warn!(%error, "failed to verify the newest base; making another")).is_ok()
+        outcome.map(drop).inspect_err(|error| tracing::warn!(%error, "failed to verify the newest base; making another"))
     }
 }
 

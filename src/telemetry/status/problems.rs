@@ -667,7 +667,7 @@ impl Status {
         let shipping = self.backups.as_ref()?.shipping.as_ref().filter(|shipping| shipping.is_late())?;
         let cause = match &shipping.failure {
             Some(why) => format!("The last attempt failed: {why}"),
-            None => "An upload is in progress, or the store does not answer".into(),
+            None => "A backup is being uploaded or verified, or the store does not answer".into(),
         };
         let detail = format!("The oldest unsaved write is {} s old. {cause}.", shipping.unsaved_age().as_secs());
         let action = "Check that the backup store is reachable and writable, and has free space. The leader then catches up by itself.";

@@ -145,7 +145,7 @@ async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
         bucket.put(&base, &bytes);
 
         let member = launch_after(result).await;
-        until("the replacement has failed", async || member.problems().contains(&"backup-failed".to_owned())).await;
+        until("the replacement has failed", async || member.status().to_string().contains("base cannot be verified")).await;
         let shipped = bucket.objects();
         put(&member.client, "key", "unsaved").await;
         until("the write is shipped", async || bucket.objects().iter().any(|name| name.contains(".log") && !shipped.contains(name))).await;
