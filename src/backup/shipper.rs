@@ -281,6 +281,10 @@ impl Shipper {
             }
             if std::mem::take(&mut is_first_upload) {
                 self.maintenance_due.notify_one();
+                // Only after an upload: with a store that refuses writes, each retry would download the base again.
+                if self.base().is_none() {
+                    self.verification_due.notify_one();
+                }
             }
 
             // Wait for the next round. The interval may be much longer than the heartbeat period, so wake up early in two cases:

@@ -122,6 +122,11 @@ impl Shipper {
         // If the shipper has no base although it has resumed, an earlier verification has failed or is still outstanding.
         let needs_verification = stored.is_base_unverified || self.base().is_none();
         let defect = if needs_verification { self.verify_base(&chain).await.err() } else { None };
+        // A verification may take minutes, in which this member may have lost its duty.
+        if !self.is_resumed() {
+            return Ok(self.state().heartbeat_failure.clone());
+        }
+
         if defect.is_some() || is_full(&chain) {
             let base = match (self.maker.back_up(BackupKind::Base).await, defect) {
                 // The failed backup has a warning of its own.
@@ -177,7 +182,7 @@ impl Shipper {
         Ok(warning.or_else(|| self.state().heartbeat_failure.clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
     }
 
-    /// Reads the chain's base back. The chain's writes are reported as saved only if that succeeds.
+    /// Reads the chain's base back. If that succeeds, the chain's writes are reported as saved; if it fails, none are.
     async fn verify_base(&self, chain: &Chain) -> Result<()> {
         tracing::info!(name = %chain.base.name, "verifying the newest base");
         let previous = self.base();
@@ -186,14 +191,14 @@ impl Shipper {
         let outcome = self.maker.run_tracked(move || format::verify(store.open(&base.name)?, &base.path)).await;
 
         // The shipper may have abandoned the chain meanwhile, or have begun another.
-        if self.is_resumed() && self.cursor().is_some_and(|cursor| cursor.index > 0) && self.base() == previous {
+        if self.cursor().is_some_and(|cursor| cursor.index > 0) && self.base() == previous {
             match outcome {
                 Ok(_) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
                 Err(_) => self.state().chain = None,
             }
             self.report_saved();
         }
-        outcome.map(drop).inspect_err(|error| tracing::warn!(%error, "failed to verify the newest base; making another"))
+        outcome.map(drop).inspect_err(|error| tracing::warn!(%error, "failed to verify the newest base"))
     }
 }
 

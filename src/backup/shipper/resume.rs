@@ -119,12 +119,10 @@ impl Shipper {
         let superseded = stored.superseded_end.map(cursor_at);
 
         match &stored.chain {
-            Some(_) if stored.is_base_unverified => {
-                self.state().chain = None;
-                self.verification_due.notify_one();
+            Some(chain) if !stored.is_base_unverified => {
+                self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name));
             }
-            Some(chain) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
-            None => self.state().chain = None,
+            _ => self.state().chain = None,
         }
         // If a chain is continued, keep the listing, which the first round of maintenance reuses.
         self.state().resumed_from = stored.chain.is_some().then_some((cursor, stored));

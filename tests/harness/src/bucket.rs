@@ -50,6 +50,8 @@ pub enum Fault {
     Frozen,
     /// Refuses uploads without a checksum, as a bucket with Object Lock does.
     ObjectLock,
+    /// Refuses every upload after 100 ms, as a bucket beyond its quota does.
+    Full,
     /// Refuses to delete objects.
     Undeletable,
     /// Both `Damage` and `Undeletable`. The bit is in the middle of the object, or else in its first byte.
@@ -78,6 +80,8 @@ struct State {
     pages: Option<(usize, Duration)>,
     /// The number of objects in all listings so far.
     listed: usize,
+    /// The number of reads so far that began after an object's first byte.
+    continued_reads: usize,
     archived: BTreeSet<String>,
     /// Connections that the store holds open without responding.
     hanging: Vec<TcpStream>,
@@ -188,6 +192,11 @@ impl Store {
     /// The number of objects in all listings so far.
     pub fn listed(&self) -> usize {
         lock(&self.state).listed
+    }
+
+    /// The number of reads so far that began after an object's first byte. A look at a header needs none.
+    pub fn continued_reads(&self) -> usize {
+        lock(&self.state).continued_reads
     }
 
     /// Moves an object to an archive tier, as Azure does: it is still listed, but cannot be read.
@@ -328,6 +337,10 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         (Fault::Throttled(limit), _) if !lock(state).accept(limit) => Some(("429 Too Many Requests", "TooManyRequests", "")),
         (Fault::Skewed, _) => Some(("403 Forbidden", "RequestTimeTooSkewed", "")),
         (Fault::Undeletable | Fault::UndeletableDamage { .. }, "DELETE") => Some(("403 Forbidden", "AccessDenied", "")),
+        (Fault::Full, "PUT") => {
+            std::thread::sleep(Duration::from_millis(100));
+            Some(("403 Forbidden", "QuotaExceeded", ""))
+        }
         (Fault::ObjectLock, "PUT") if !headers.contains_key("x-amz-checksum-sha256") => {
             Some(("400 Bad Request", "InvalidRequest", "Content-MD5 or a checksum is required with Object Lock"))
         }
@@ -421,6 +434,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
             if from >= size {
                 return reply(&stream, "416 Range Not Satisfiable", &[], b"<Error><Code>InvalidRange</Code></Error>", true);
             }
+            lock(state).continued_reads += usize::from(from > 0);
             let to = to.parse::<usize>().unwrap().min(size.saturating_sub(1));
             known.push(("Content-Range", format!("bytes {from}-{to}/{size}")));
             if to - from > 4096 && is_cut() {

@@ -107,12 +107,8 @@ async fn damaged_backup_that_cannot_be_removed_is_not_relied_on() {
     assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
 
-/// A bucket keeps an unverified base if its uploader crashes, or fails to remove it.
-#[tokio::test]
-async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
-    // The contents of `last-try`. A crash leaves the result of an earlier attempt.
-    const RESULTS: [&str; 3] = [r#"{"at": 4000000000, "error": "the store has failed"}"#, r#"{"at": 1, "made": "an earlier backup"}"#, ""];
-
+/// A stopped member, whose base in the bucket is much larger than a segment or a header.
+async fn site_with_large_base() -> (Site, Store) {
     let site = Site::new();
     let member = site.start("data").await;
     put(&member.client, "large", &"v".repeat(1_000_000)).await;
@@ -121,10 +117,31 @@ async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
     let bucket = Store::start();
     let site = site.with_bucket(&bucket);
     site.start("data").await.stop().await;
-    let newest = |suffix: &str| bucket.objects().into_iter().rfind(|name| name.ends_with(suffix)).unwrap();
+    (site, bucket)
+}
+
+fn newest(bucket: &Store, suffix: &str) -> String {
+    bucket.objects().into_iter().rfind(|name| name.ends_with(suffix)).unwrap()
+}
+
+fn damage_newest_base(bucket: &Store) {
+    let base = newest(bucket, ".base");
+    let mut bytes = bucket.get(&base).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    bucket.put(&base, &bytes);
+}
+
+/// A bucket keeps an unverified base if its uploader crashes, or fails to remove it.
+#[tokio::test]
+async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
+    // The contents of `last-try`. A crash leaves the result of an earlier attempt.
+    const RESULTS: [&str; 3] = [r#"{"at": 4000000000, "error": "the store has failed"}"#, r#"{"at": 1, "made": "an earlier backup"}"#, ""];
+
+    let (site, bucket) = site_with_large_base().await;
     // With this fault, full backups fail while the small segments are stored intact.
     let launch_after = async |result: &str| {
-        bucket.put(&newest("last-try"), result.as_bytes());
+        bucket.put(&newest(&bucket, "last-try"), result.as_bytes());
         bucket.set(Fault::Damage);
         site.launch("data").await
     };
@@ -138,12 +155,7 @@ async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
     }
 
     for result in RESULTS {
-        let base = newest(".base");
-        let mut bytes = bucket.get(&base).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        bucket.put(&base, &bytes);
-
+        damage_newest_base(&bucket);
         let member = launch_after(result).await;
         until("the replacement has failed", async || member.status().to_string().contains("base cannot be verified")).await;
         let shipped = bucket.objects();
@@ -153,11 +165,36 @@ async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
 
         // The retry must not be skipped because another backup has succeeded meanwhile.
         bucket.set(Fault::None);
-        bucket.put(&newest("last-try"), br#"{"at": 4000000000, "made": "a later backup"}"#);
+        bucket.put(&newest(&bucket, "last-try"), br#"{"at": 4000000000, "made": "a later backup"}"#);
         member.save("key").await;
         let expected = member.stop().await;
         assert_eq!(site.restored_keys(None).await.unwrap(), expected);
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn unverified_base_is_not_downloaded_for_each_refused_upload() {
+    let (site, bucket) = site_with_large_base().await;
+    damage_newest_base(&bucket);
+    bucket.put(&newest(&bucket, "last-try"), b"");
+    bucket.set(Fault::Full);
+    let uploads = || bucket.requests().iter().filter(|request| request.starts_with("PUT") && request.contains(".log")).count();
+    let earlier_uploads = uploads();
+    let earlier_reads = bucket.continued_reads();
+
+    let member = site.launch("data").await;
+    put(&member.client, "key", "unsaved").await;
+    until("ten uploads were refused", async || uploads() >= earlier_uploads + 10).await;
+    // Maintenance has its own backoff, which allows six rounds in a minute.
+    let downloads = bucket.continued_reads() - earlier_reads;
+    assert!(downloads <= 6, "{downloads} downloads");
+    assert!(!has_saved(&member.server, 1));
+
+    bucket.set(Fault::None);
+    member.save("key").await;
+    let expected = member.stop().await;
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
 
 #[tokio::test]
