@@ -328,7 +328,7 @@ impl BucketClient {
             tracing::warn!(
                 store = self.url,
                 name,
-                "cannot abort the upload of a failed backup: unlisted parts or an unverified object may remain in the store"
+                "cannot remove a failed backup: its object or unlisted parts may remain; check that the store allows deletions"
             );
         }
     }

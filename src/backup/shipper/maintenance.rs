@@ -121,18 +121,14 @@ impl Shipper {
 
         // If the shipper has no base although it has resumed, an earlier verification has failed or is still outstanding.
         let needs_verification = stored.is_base_unverified || self.base().is_none();
-        let defect = if needs_verification { self.verify_base(&chain).await.err() } else { None };
+        let is_base_usable = !needs_verification || self.verify_base(&chain).await;
         // A verification may take minutes, in which this member may have lost its duty.
         if !self.is_resumed() {
             return Ok(self.state().heartbeat_failure.clone());
         }
 
-        if defect.is_some() || is_full(&chain) {
-            let base = match (self.maker.back_up(BackupKind::Base).await, defect) {
-                // The failed backup has a warning of its own.
-                (Err(_), Some(defect)) => return Ok(Some(format!("the newest base cannot be verified, so a restore may fail: {defect}"))),
-                (made, _) => made?,
-            };
+        if !is_base_usable || is_full(&chain) {
+            let base = self.maker.back_up(BackupKind::Base).await?;
             if self.is_resumed() {
                 // Record the new chain's base and last segment, whose presence `watch_chain` checks regularly. Segments may have been
                 // uploaded while the base was made; the last one belongs to the new chain only if it ends after the base.
@@ -182,8 +178,8 @@ impl Shipper {
         Ok(warning.or_else(|| self.state().heartbeat_failure.clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
     }
 
-    /// Reads the chain's base back. If that succeeds, the chain's writes are reported as saved; if it fails, none are.
-    async fn verify_base(&self, chain: &Chain) -> Result<()> {
+    /// Reads the chain's base back, and returns whether that has succeeded. After a failure, the chain is reported as lost.
+    async fn verify_base(&self, chain: &Chain) -> bool {
         tracing::info!(name = %chain.base.name, "verifying the newest base");
         let previous = self.base();
         let store = self.maker.store.clone();
@@ -192,13 +188,17 @@ impl Shipper {
 
         // The shipper may have abandoned the chain meanwhile, or have begun another.
         if self.cursor().is_some_and(|cursor| cursor.index > 0) && self.base() == previous {
-            match outcome {
+            match &outcome {
                 Ok(_) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
-                Err(_) => self.state().chain = None,
+                Err(error) => {
+                    self.state().chain = None;
+                    let problem = format!("the newest base cannot be verified, so a restore may fail: {error}");
+                    self.member.counters().backups.set_problem(StoreProblem::ChainLost, Some(problem));
+                }
             }
             self.report_saved();
         }
-        outcome.map(drop).inspect_err(|error| tracing::warn!(%error, "failed to verify the newest base"))
+        outcome.is_ok()
     }
 }
 

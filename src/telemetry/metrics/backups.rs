@@ -58,7 +58,7 @@ impl Shipping {
 pub(crate) enum StoreProblem {
     /// The cluster started empty, although the store has the backups of an earlier cluster. Those backups are *stranded*.
     Stranded,
-    /// Objects that the leader has written are gone.
+    /// Objects that the leader has written are gone or unreadable.
     ChainLost,
     /// The servers do not use the same store, key or settings.
     Disagreement,

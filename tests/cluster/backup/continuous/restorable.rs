@@ -12,7 +12,7 @@ use quorate::backup::{self, RestoreOptions, Soundness, restore};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{Site, gauge, has_saved, until_saved};
+use super::{Running, Site, gauge, has_saved, until_saved};
 
 /// Runs `quorate backup` on the site's store, and returns the exit code and the output.
 fn backup_command(site: &Site, args: &[&str]) -> (i32, String) {
@@ -132,6 +132,10 @@ fn damage_newest_base(bucket: &Store) {
     bucket.put(&base, &bytes);
 }
 
+fn reports_damaged_base(member: &Running) -> bool {
+    member.status().to_string().contains("base cannot be verified")
+}
+
 /// A bucket keeps an unverified base if its uploader crashes, or fails to remove it.
 #[tokio::test]
 async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
@@ -157,7 +161,8 @@ async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
     for result in RESULTS {
         damage_newest_base(&bucket);
         let member = launch_after(result).await;
-        until("the replacement has failed", async || member.status().to_string().contains("base cannot be verified")).await;
+        until("the replacement has failed", async || gauge(&member.server, "quorate_backups_failed_total") >= 1.0).await;
+        until("the damage is reported", async || reports_damaged_base(&member)).await;
         let shipped = bucket.objects();
         put(&member.client, "key", "unsaved").await;
         until("the write is shipped", async || bucket.objects().iter().any(|name| name.contains(".log") && !shipped.contains(name))).await;
@@ -174,25 +179,29 @@ async fn unverified_base_is_continued_but_relied_on_only_if_it_is_intact() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn unverified_base_is_not_downloaded_for_each_refused_upload() {
+async fn damaged_base_stays_reported_and_is_seldom_read_while_uploads_are_refused() {
     let (site, bucket) = site_with_large_base().await;
     damage_newest_base(&bucket);
     bucket.put(&newest(&bucket, "last-try"), b"");
+    bucket.set(Fault::Damage);
+    let member = site.launch("data").await;
+    until("the damage is reported", async || reports_damaged_base(&member)).await;
+
     bucket.set(Fault::Full);
     let uploads = || bucket.requests().iter().filter(|request| request.starts_with("PUT") && request.contains(".log")).count();
     let earlier_uploads = uploads();
     let earlier_reads = bucket.continued_reads();
-
-    let member = site.launch("data").await;
     put(&member.client, "key", "unsaved").await;
     until("ten uploads were refused", async || uploads() >= earlier_uploads + 10).await;
     // Maintenance has its own backoff, which allows six rounds in a minute.
     let downloads = bucket.continued_reads() - earlier_reads;
     assert!(downloads <= 6, "{downloads} downloads");
     assert!(!has_saved(&member.server, 1));
+    assert!(reports_damaged_base(&member));
 
     bucket.set(Fault::None);
     member.save("key").await;
+    until("the warning has ended", async || !reports_damaged_base(&member)).await;
     let expected = member.stop().await;
     assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
