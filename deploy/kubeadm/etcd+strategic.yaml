@@ -2,7 +2,7 @@
 spec:
   containers:
     - name: etcd
-      image: quorate:0.1.8
+      image: quorate:0.2.0
       # The data directory and the keys on the host belong to root, as etcd's image runs as root.
       securityContext:
         runAsUser: 0

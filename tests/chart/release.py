@@ -18,7 +18,7 @@ from gateway import encode
 HERE = Path(__file__).resolve().parent
 CHART = HERE.parents[1] / "deploy/helm/quorate"
 IMAGE = os.environ.get("QUORATE_IMAGE", "quorate:test")
-PREVIOUS_RELEASE = "25196a08"
+PREVIOUS_RELEASE = "6ec015ea"
 PREVIOUS_IMAGE = os.environ.get("QUORATE_PREVIOUS_IMAGE", IMAGE)
 ETCD_IMAGE = os.environ.get("QUORATE_ETCD_IMAGE", "bitnamilegacy/etcd:3.6.4-debian-12-r3")
 PYTHON_IMAGE = os.environ.get("QUORATE_PYTHON_IMAGE", "python:3.13-slim")

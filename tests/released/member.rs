@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{Clients, pb};
+use harness::{Clients, pb};
 
 /// The timeout for every wait in these tests.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -18,9 +18,9 @@ pub fn current() -> PathBuf {
     std::env::var_os("QUORATE_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_quorate").into()).into()
 }
 
-/// The binary of a released version, from the environment variable `variable`.
-pub fn released(variable: &str) -> PathBuf {
-    std::env::var_os(variable).unwrap_or_else(|| panic!("set {variable} to the released binary; see tests/released/README.md")).into()
+/// The binary of the last release.
+pub fn released() -> PathBuf {
+    std::env::var_os("QUORATE_RELEASED_BIN").expect("QUORATE_RELEASED_BIN names the released binary; see tests/released/README.md").into()
 }
 
 /// A running member. Dropping it kills the process, and prints the end of its log if the test has failed.

@@ -14,9 +14,9 @@ use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::common::pb;
 use crate::member::{Member, WAIT_TIMEOUT, current};
-use crate::users::User;
+use harness::pb;
+use harness::users::User;
 
 /// The lease checkpoint interval in seconds. A restart may extend a lease by this much.
 const CHECKPOINTS: i64 = 300;
@@ -730,4 +730,38 @@ async fn rewritten_lock_is_in_the_directory_and_in_the_backups() {
 
     let mut restored = restore_with(&current(), &dir.path().join("kept"), &["--latest"], dir.path(), "127.83.0.132").unwrap();
     check_data(&anonymous(&mut restored).await, &expected).await;
+}
+
+// ---- 6ec015ea
+
+#[tokio::test]
+async fn crashed_member_and_its_backups_have_the_same_data() {
+    let (dir, expected) = unpack_from("6ec015ea", "shipping", "shipping");
+    let mut member = start(dir.path(), "shipping", "127.83.0.141", &[]);
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+
+    let mut restored = restore_with(&current(), &dir.path().join("store"), &["--latest"], dir.path(), "127.83.0.142").unwrap();
+    check_data(&anonymous(&mut restored).await, &expected).await;
+}
+
+#[tokio::test]
+async fn interrupted_promotion_is_completed() {
+    let (dir, expected) = unpack_from("6ec015ea", "promoting", "promoting");
+    let mut nodes = [151, 152, 153].map(|number| {
+        let name = format!("node-{number}");
+        let address = format!("127.83.0.{number}");
+        let mut variables = node_variables(&dir.path().join(&name), &address).to_vec();
+        variables.extend([("JOIN", "127.83.0.151:2380".into()), ("HOSTNAME", name.clone())]);
+        Member::spawn(&current(), &["embed".into()], &variables, &format!("http://{address}:2379"), dir.path().join(format!("{name}.log")))
+    });
+
+    // Only a voter serves linearizable reads.
+    for node in &mut nodes {
+        check_data(&anonymous(node).await, &expected).await;
+    }
+    let user = anonymous(&mut nodes[2]).await;
+    harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
 }

@@ -1,8 +1,7 @@
-//! Checks that the binary keeps the external interface of every released version: flags and variables (`settings.txt`), and HTTP paths,
-//! metrics and JSON keys (`outputs.txt`).
+//! Checks that the binary keeps the external interface of the last release: flags and variables (`settings.txt`), and HTTP paths, metrics
+//! and JSON keys (`outputs.txt`).
 //!
-//! The files in the directories of later releases list their additions. With `RECORD=1`, and `QUORATE_BIN` set to the newest release's
-//! binary, these tests record its `outputs.txt`.
+//! With `RECORD=1`, and `QUORATE_BIN` set to a new release's binary, these tests add its outputs to `outputs.txt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -14,21 +13,12 @@ use quorate::cli::{self, Action, Invocation};
 use quorate::embed::EmbedConfig;
 use serde_json::Value;
 
-use crate::common::raw::http_get;
-use crate::common::{Clients, pb};
 use crate::member::{Member, WAIT_TIMEOUT, current};
 use crate::samples::{node_variables, start, unpack, unpack_from};
+use harness::raw::http_get;
+use harness::{Clients, pb};
 
-const SETTINGS: &str = concat!(
-    include_str!("settings.txt"),
-    include_str!("b69908e/settings.txt"),
-    include_str!("38afa7a/settings.txt"),
-    include_str!("d30f3fc/settings.txt"),
-    include_str!("25196a08/settings.txt"),
-    include_str!("956dc452/settings.txt"),
-    include_str!("79720290/settings.txt"),
-    include_str!("b1dccc7f/settings.txt")
-);
+const SETTINGS: &str = include_str!("settings.txt");
 
 /// How long a recording collects a cluster's metrics.
 const RECORDING: Duration = Duration::from_secs(10);
@@ -249,18 +239,9 @@ async fn paths_metrics_and_json() {
         member.ready().await;
     }
 
-    let earlier = concat!(
-        include_str!("outputs.txt"),
-        include_str!("b69908e/outputs.txt"),
-        include_str!("38afa7a/outputs.txt"),
-        include_str!("d30f3fc/outputs.txt"),
-        include_str!("25196a08/outputs.txt"),
-        include_str!("956dc452/outputs.txt"),
-        include_str!("79720290/outputs.txt")
-    );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/b1dccc7f/outputs.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/outputs.txt");
     let is_recording = std::env::var_os("RECORD").is_some();
-    let recorded = earlier.to_owned() + &std::fs::read_to_string(&path).unwrap();
+    let recorded = std::fs::read_to_string(&path).unwrap();
     let began = Instant::now();
     let missing = loop {
         for at in addresses {
@@ -273,8 +254,8 @@ async fn paths_metrics_and_json() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
     if is_recording {
-        let added = found.iter().filter(|line| !earlier.lines().any(|known| known == *line));
-        std::fs::write(path, added.map(|line| format!("{line}\n")).collect::<String>()).unwrap();
+        let all: BTreeSet<&str> = recorded.lines().chain(found.iter().map(String::as_str)).collect();
+        std::fs::write(path, all.iter().map(|line| format!("{line}\n")).collect::<String>()).unwrap();
     }
     assert!(missing.is_empty(), "no longer there:\n{}", missing.join("\n"));
 }

@@ -1,166 +1,27 @@
-//! A cluster of each released version is upgraded one member at a time, while clients write and read.
+//! A cluster of the last release is upgraded one member at a time, while clients write and read. Halfway, the upgrade is undone and
+//! repeated.
 //!
-//! `QUORATE_RELEASED_BIN` names a binary of 8161826, and `QUORATE_RELEASED_<COMMIT>_BIN` one of a later release; `released/build` builds
-//! them. The tests run only with `-- --include-ignored`, and fail without their binary.
+//! `QUORATE_RELEASED_BIN` names the release's binary, which `released/build` builds. The tests run only with `-- --include-ignored`, and
+//! fail without it.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate::backup::{BackupConfig, Listing};
-use quorate::snapshot::Decoder;
 use quorate::storage::wal;
 
-use crate::common::{Clients, pb};
 use crate::member::{Member, WAIT_TIMEOUT, current, released};
 use crate::samples::restore_with;
+use harness::{Clients, pb};
 
 /// The timeout for one call of the load, after which it is retried on another member.
 const CALL: Duration = Duration::from_secs(5);
 
 /// The number of log entries kept for a lagging member. It is small, so that a brief outage forces a snapshot.
 const CATCHUP: usize = 20;
-
-const BIN_8161826: &str = "QUORATE_RELEASED_BIN";
-const BIN_B69908E: &str = "QUORATE_RELEASED_B69908E_BIN";
-const BIN_38AFA7A: &str = "QUORATE_RELEASED_38AFA7A_BIN";
-const BIN_D30F3FC: &str = "QUORATE_RELEASED_D30F3FC_BIN";
-const BIN_25196A08: &str = "QUORATE_RELEASED_25196A08_BIN";
-const BIN_956DC452: &str = "QUORATE_RELEASED_956DC452_BIN";
-const BIN_79720290: &str = "QUORATE_RELEASED_79720290_BIN";
-const BIN_B1DCCC7F: &str = "QUORATE_RELEASED_B1DCCC7F_BIN";
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
-async fn three_members_from_8161826() {
-    three_members(BIN_8161826, "127.83.1").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_B69908E_BIN"]
-async fn three_members_from_b69908e() {
-    three_members(BIN_B69908E, "127.83.6").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
-async fn three_nodes_from_8161826() {
-    three_nodes(BIN_8161826, "127.83.2").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_B69908E_BIN"]
-async fn three_nodes_from_b69908e() {
-    three_nodes(BIN_B69908E, "127.83.7").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_38AFA7A_BIN"]
-async fn three_members_from_38afa7a() {
-    three_members(BIN_38AFA7A, "127.83.8").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_38AFA7A_BIN"]
-async fn three_nodes_from_38afa7a() {
-    three_nodes(BIN_38AFA7A, "127.83.9").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_D30F3FC_BIN"]
-async fn three_members_from_d30f3fc() {
-    three_members(BIN_D30F3FC, "127.83.10").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_D30F3FC_BIN"]
-async fn three_nodes_from_d30f3fc() {
-    three_nodes(BIN_D30F3FC, "127.83.11").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_25196A08_BIN"]
-async fn three_members_from_25196a08() {
-    three_members(BIN_25196A08, "127.83.12").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_25196A08_BIN"]
-async fn three_auto_members_from_25196a08() {
-    three_auto_members(BIN_25196A08, "127.83.13").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_25196A08_BIN"]
-async fn three_nodes_from_25196a08() {
-    three_nodes(BIN_25196A08, "127.83.14").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_956DC452_BIN"]
-async fn three_members_from_956dc452() {
-    three_members(BIN_956DC452, "127.83.15").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_956DC452_BIN"]
-async fn three_auto_members_from_956dc452() {
-    three_auto_members(BIN_956DC452, "127.83.16").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_956DC452_BIN"]
-async fn three_nodes_from_956dc452() {
-    three_nodes(BIN_956DC452, "127.83.17").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_79720290_BIN"]
-async fn three_members_from_79720290() {
-    three_members(BIN_79720290, "127.83.18").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_79720290_BIN"]
-async fn three_auto_members_from_79720290() {
-    three_auto_members(BIN_79720290, "127.83.19").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_79720290_BIN"]
-async fn three_nodes_from_79720290() {
-    three_nodes(BIN_79720290, "127.83.20").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_B1DCCC7F_BIN"]
-async fn three_members_from_b1dccc7f() {
-    three_members(BIN_B1DCCC7F, "127.83.21").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_B1DCCC7F_BIN"]
-async fn three_auto_members_from_b1dccc7f() {
-    three_auto_members(BIN_B1DCCC7F, "127.83.22").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_B1DCCC7F_BIN"]
-async fn three_nodes_from_b1dccc7f() {
-    three_nodes(BIN_B1DCCC7F, "127.83.23").await;
-}
-
-/// Whether a release can read the directories that this build has used. The earlier ones refuse a state with value files.
-fn can_go_back(variable: &str) -> bool {
-    [BIN_D30F3FC, BIN_25196A08, BIN_956DC452, BIN_79720290, BIN_B1DCCC7F].contains(&variable)
-}
-
-fn has_continuous_backups(variable: &str) -> bool {
-    [BIN_25196A08, BIN_956DC452, BIN_79720290, BIN_B1DCCC7F].contains(&variable)
-}
 
 fn start_member(program: &Path, dir: &Path, subnet: &str, at: usize, flags: &[&str]) -> Member {
     let url = |at: usize, port: u16| format!("http://{subnet}.{}:{port}", at + 1);
@@ -179,33 +40,39 @@ fn start_member(program: &Path, dir: &Path, subnet: &str, at: usize, flags: &[&s
     Member::spawn(program, &args, &[], &client, dir.join(format!("m{at}.log")))
 }
 
-async fn three_members(variable: &str, subnet: &str) {
-    let released = released(variable);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
+async fn three_members() {
+    let subnet = "127.83.1";
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let catchup = format!("--snapshot-catchup-entries={CATCHUP}");
     let start = |program: &Path, at: usize| start_member(program, dir.path(), subnet, at, &[&catchup]);
     let member_dir = |at: usize| dir.path().join(format!("m{at}/member"));
-    upgrade(&released, start, Steps { member_dir: Some(&member_dir), goes_back: can_go_back(variable), ..Steps::default() }).await;
+    upgrade(&released(), start, Steps { member_dir: Some(&member_dir), ..Steps::default() }).await;
 }
 
-async fn three_auto_members(variable: &str, subnet: &str) {
-    let released = released(variable);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
+async fn three_auto_members() {
+    let subnet = "127.83.6";
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let store = Store::create(dir.path(), subnet);
     let flags = ["--initial-cluster-state=auto", "--backup-continuous=500ms", "--backup-store", store.dir.to_str().unwrap()];
     let start = |program: &Path, at: usize| start_member(program, dir.path(), subnet, at, &flags);
     let lost_dir = Some(dir.path().join("m1"));
-    upgrade(&released, start, Steps { lost_dir, store: Some(&store), goes_back: can_go_back(variable), ..Steps::default() }).await;
+    upgrade(&released(), start, Steps { lost_dir, store: Some(&store), ..Steps::default() }).await;
 }
 
-async fn three_nodes(variable: &str, subnet: &str) {
-    let released = released(variable);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
+async fn three_nodes() {
+    let subnet = "127.83.2";
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
-    let store = has_continuous_backups(variable).then(|| Store::create(dir.path(), subnet));
+    let store = Store::create(dir.path(), subnet);
     let start = |program: &Path, at: usize| {
         let ip = |at: usize| format!("{subnet}.{}", at + 1);
         let join: Vec<String> = (0..3).map(|at| format!("{}:2380", ip(at))).collect();
-        let mut variables = vec![
+        let variables = [
             ("JOIN", join.join(",")),
             ("ADVERTISE_IP", ip(at)),
             ("HOSTNAME", format!("node-{at}")),
@@ -214,14 +81,13 @@ async fn three_nodes(variable: &str, subnet: &str) {
             ("KV_SERVERS", "3".into()),
             ("KV_TOKEN", "a secret".into()),
             ("KV_DATA_DIR", dir.path().join(format!("node-{at}")).display().to_string()),
+            ("KV_BACKUP_STORE", store.dir.display().to_string()),
+            ("KV_BACKUP_CONTINUOUS", "500ms".into()),
         ];
-        if let Some(store) = &store {
-            variables.extend([("KV_BACKUP_STORE", store.dir.display().to_string()), ("KV_BACKUP_CONTINUOUS", "500ms".into())]);
-        }
         let url = format!("http://{}:2379", ip(at));
         Member::spawn(program, &["embed".into()], &variables, &url, dir.path().join(format!("node-{at}.log")))
     };
-    upgrade(&released, start, Steps { store: store.as_ref(), goes_back: can_go_back(variable), ..Steps::default() }).await;
+    upgrade(&released(), start, Steps { store: Some(&store), ..Steps::default() }).await;
 }
 
 /// Returns the generation of a member's state, which increases with each snapshot it receives.
@@ -247,15 +113,9 @@ impl Store {
 
     /// Waits until `program` can restore a member's current revision, and compares the result with that member.
     async fn check(&self, program: &Path, member: &mut Clients) {
-        let mut revision = status(member).await.header.unwrap().revision;
+        let revision = status(member).await.header.unwrap().revision;
         let began = Instant::now();
         loop {
-            // A leader of 0.1.4 that replaces the base of another release does not ship the entries just before its own.
-            let backups = Listing::read(&BackupConfig::new(&self.dir)).unwrap().backups;
-            if backups.iter().any(|base| base.revision > revision && is_from_0_1_4(&base.path)) {
-                revision = status(member).await.header.unwrap().revision;
-            }
-
             let flag = format!("--to-revision={revision}");
             let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
             match restore_with(program, &self.dir, &[&flag], dir.path(), &self.address) {
@@ -271,11 +131,6 @@ impl Store {
     }
 }
 
-fn is_from_0_1_4(backup: &Path) -> bool {
-    let decoder = Decoder::new(File::open(backup).unwrap(), backup).unwrap();
-    decoder.header().version == "0.1.4"
-}
-
 /// The optional steps of an upgrade.
 #[derive(Default)]
 struct Steps<'a> {
@@ -285,13 +140,11 @@ struct Steps<'a> {
     lost_dir: Option<PathBuf>,
     /// The cluster's backups. Each version restores what a leader of the other has shipped.
     store: Option<&'a Store>,
-    /// Whether the upgrade is undone and repeated once two members have it.
-    goes_back: bool,
 }
 
 /// Upgrades three members.
 async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, steps: Steps<'_>) {
-    let Steps { member_dir, lost_dir, store, goes_back } = steps;
+    let Steps { member_dir, lost_dir, store } = steps;
     let check_store = async |program: &Path, member: &mut Clients| {
         if let Some(store) = store {
             store.check(program, member).await;
@@ -332,7 +185,7 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, steps:
                 }
             }
         }
-        if at == 1 && goes_back {
+        if at == 1 {
             for program in [released, &current()] {
                 for (at, member) in members.iter_mut().enumerate().take(2) {
                     member.take().unwrap().stop().await;

@@ -2,7 +2,7 @@ apiVersion: v2
 name: quorate
 description: An etcd-compatible store whose members replace themselves
 type: application
-version: 0.1.8
-appVersion: 0.1.8
+version: 0.2.0
+appVersion: 0.2.0
 kubeVersion: ">=1.30.0-0"
 keywords: [etcd, key-value, raft]

@@ -11,4 +11,4 @@ resources:
 images:
   - name: quorate
     newName: registry.example/quorate
-    newTag: 0.1.8
+    newTag: 0.2.0

@@ -10,7 +10,7 @@
 //! | `balancer` | a balancer that picks a member for each call |
 //!
 //! The random runs take `QUORATE_HOST_SEED`, and `QUORATE_HOST_EVENTS`, which is a number or a list such as `Drain,Recover`. An upgrade
-//! starts from `QUORATE_RELEASED_B1DCCC7F_BIN` if that is set. `QUORATE_CRASH_KEEP=1` keeps the logs of a failed run.
+//! starts from `QUORATE_RELEASED_BIN` if that is set. `QUORATE_CRASH_KEEP=1` keeps the logs of a failed run.
 //! `QUORATE_HOST_MEMORY_MIB` gives the nodes a memory limit.
 
 mod balancer;

@@ -3,8 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
+use harness::eventually;
 use harness::nodes::{get, put};
-use harness::{binary, eventually};
 
 use crate::supervised::fleet::{
     Observer, command, fleet, has_warning, list, until_health, until_settled, until_writable, wait_until_redundant,
@@ -195,28 +195,4 @@ async fn wrong_clock_is_reported_until_it_is_set() {
     fleet.set(2, "CLOCK_OFFSET", "0");
     fleet.restart(2).await;
     until_settled(&fleet, &fleet.all()).await;
-}
-
-/// The token has quotes, which the release took for a part of it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root, and the released binary: set QUORATE_RELEASED_38AFA7A_BIN"]
-async fn released_nodes_upgrade_one_at_a_time() {
-    let released = std::env::var("QUORATE_RELEASED_38AFA7A_BIN").expect("the released binary is named");
-    let mut fleet = fleet(4, 3);
-    let all = fleet.all();
-    fleet.set_all("KV_TOKEN", "\"a quoted token that is long enough for TLS\"");
-    fleet.set_all("KV_MIRROR", "key");
-    all.iter().for_each(|node| fleet.set_binary(*node, &released));
-    fleet.start(&all);
-    let cluster = until_writable(&fleet, &all).await;
-    let observer = Observer::join(&fleet);
-    for node in [1, 3, 0, 2] {
-        put(observer.node.client(), &format!("key/{node}"), "value").await;
-        fleet.set_binary(node, binary());
-        fleet.restart(node).await;
-        wait_until_redundant(&fleet);
-        assert_eq!(until_writable(&fleet, &all).await, cluster);
-    }
-    until_settled(&fleet, &all).await;
-    assert_eq!(observer.node.client().list("key/").await.unwrap().kvs.len(), 4);
 }

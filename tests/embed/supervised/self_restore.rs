@@ -202,9 +202,11 @@ async fn restored_cluster_that_never_ran_is_abandoned_if_the_old_one_went_on() {
     client_of(&new, 0).get_serializable("key").await.unwrap_err();
 }
 
-/// The first node in `JOIN` runs `unaware` without the settings, and would be the one to propose an empty cluster. All nodes are killed
-/// twice during the restore.
-async fn restore_beside_an_unaware_node(unaware: &Path) {
+/// The first node in `JOIN` runs without the settings, and would be the one to propose an empty cluster. All nodes are killed twice during
+/// the restore.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn restore_survives_kills_and_a_node_without_the_setting() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = plain_fleet(binary(), 3, 3, store.path());
     fleet.start(&LISTED);
@@ -212,7 +214,6 @@ async fn restore_beside_an_unaware_node(unaware: &Path) {
     save(&fleet, "value").await;
 
     fleet.wipe(&LISTED);
-    fleet.set_binary(0, unaware);
     for name in ["KV_RESTORE", "KV_BACKUP_CONTINUOUS", "KV_BACKUP_STORE"] {
         fleet.set(0, name, "");
     }
@@ -227,19 +228,6 @@ async fn restore_beside_an_unaware_node(unaware: &Path) {
     until_health(&fleet, &LISTED, "three servers", |all| all.iter().all(|health| health["role"] == "server")).await;
     until_writable(&fleet, &LISTED).await;
     assert_value(&fleet, "value").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn restore_survives_kills_and_a_node_without_the_setting() {
-    restore_beside_an_unaware_node(&binary()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released binary: set QUORATE_RELEASED_38AFA7A_BIN"]
-async fn released_node_joins_the_restored_cluster() {
-    let released = std::env::var("QUORATE_RELEASED_38AFA7A_BIN").expect("the released binary is named");
-    restore_beside_an_unaware_node(Path::new(&released)).await;
 }
 
 #[cfg(feature = "encryption")]

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::nodes::{get, put, stop_all, until_access};
-use harness::{Fleet, binary, eventually, until, until_logged};
+use harness::{Fleet, eventually, until, until_logged};
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::admin::{Admin, CredentialsOptions};
 use quorate::embed::{Access, EmbedConfig, Token};
 use quorate::{Client, ErrorKind};
 
-use crate::supervised::fleet::{Observer, command, fleet, has_warning, list, until_health, until_settled, until_writable};
+use crate::supervised::fleet::{command, fleet, has_warning, list, until_health, until_writable};
 use crate::supervised::loopback::{TIMEOUT, configs, restart, supervise};
 
 /// The options of a client with the credentials in `dir`.
@@ -250,32 +250,4 @@ async fn intruders_are_refused_and_logged() {
     assert_eq!(fleet.wait_for_exit(removed).await.code(), Some(1));
     until_logged("an operator has removed this node", || fleet.log(removed)).await;
     until_writable(&fleet, &[0, victim]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root, and the released binary: set QUORATE_RELEASED_B69908E_BIN"]
-async fn released_nodes_upgrade_and_gain_zones_and_tls() {
-    let released = std::env::var("QUORATE_RELEASED_B69908E_BIN").expect("the released binary is named");
-    let (mut fleet, all) = (fleet(4, 3), [0, 1, 2, 3]);
-    fleet.set_all("KV_PLAINTEXT", "true");
-    all.into_iter().for_each(|node| fleet.set_binary(node, &released));
-    fleet.start(&all);
-    let cluster = until_writable(&fleet, &all).await;
-    let observer = Observer::join(&fleet);
-    put(observer.node.client(), "key", "from the release").await;
-    observer.node.shutdown().await.unwrap();
-
-    roll(&mut fleet, &[3, 0, 1, 2], |fleet, node| fleet.set_binary(node, binary())).await;
-    // The zones take effect when the nodes restart to enable TLS.
-    all.into_iter().for_each(|node| fleet.set(node, "KV_ZONE", ["a", "a", "b", "c"][node]));
-    move_to_tls(&mut fleet, &all).await;
-    until_health(&fleet, &all, "the node in zone c has replaced one in zone a", |all| {
-        all.iter().map(|health| health["role"] == "server").filter(|is_server| *is_server).count() == 3 && all[3]["route"] == "local"
-    })
-    .await;
-    let spread = async || Some(fleet.get_json(3, "/status.json").await).filter(|status| status["criticalZones"] == serde_json::json!([]));
-    eventually("no zone is critical", TIMEOUT, async || spread().await.ok_or("one is")).await;
-    assert_eq!(until_writable(&fleet, &all).await, cluster);
-    until_settled(&fleet, &all).await;
-    assert_eq!(get(Observer::join(&fleet).node.client(), "key").await.as_deref(), Some("from the release"));
 }

@@ -330,7 +330,7 @@ impl Site {
 
     /// The third server and the client keep their hosts, beside a majority of the other release.
     async fn upgrade(&mut self, servers: &[usize]) {
-        let released = std::env::var_os("QUORATE_RELEASED_B1DCCC7F_BIN").map_or_else(binary, PathBuf::from);
+        let released = std::env::var_os("QUORATE_RELEASED_BIN").map_or_else(binary, PathBuf::from);
         for &server in servers {
             self.fleet.set_program(server, &released, &["embed"]);
             self.fleet.restart(server).await;
