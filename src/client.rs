@@ -78,7 +78,6 @@ mod admin;
 mod backend;
 mod backup;
 mod changes;
-mod compat;
 mod epoch;
 mod events;
 mod forward;

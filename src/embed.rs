@@ -43,7 +43,6 @@
 //! | `recovery` | the replacement of a cluster that has lost its quorum, or all its data |
 //! | `irreversible` | every step that cannot be undone, and the evidence that it needs |
 //! | `health`, `backups` | the health report and metrics; backups, and restoring a cluster from one |
-//! | `compat` | the deprecated names of release 0.1.0 |
 //!
 //! # Invariants
 //! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides both, and [`membership`] may change the role
@@ -108,9 +107,3 @@ pub use self::node::Node;
 pub use self::probe::Peer;
 pub use crate::client::{Secret, TlsFiles};
 pub use crate::config::{BackupConfig, StoreOptions};
-
-mod compat;
-
-#[doc(hidden)]
-#[allow(deprecated, reason = "keeps the paths of release 0.1.0")]
-pub use self::compat::{founding, members};

@@ -163,17 +163,9 @@ pub mod reexports {
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
-// `ctl` was named `operator` up to release 0.1.5.
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use ctl as operator;
 pub use error::{ApplyError, Error, ErrorKind, Result};
 #[cfg(feature = "cli")]
 pub use raft::log_dump;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-#[allow(deprecated, reason = "the path of 0.1.0 keeps working")]
-pub use raft::log_dump::compat::listing;
 pub use server::Server;
 #[cfg(fuzzing)]
 #[doc(hidden)]

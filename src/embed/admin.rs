@@ -188,7 +188,7 @@ impl Admin {
             local,
             join_digest,
             peer_port: config.peer_port,
-            drain_timeout: config.promotion_limit(),
+            drain_timeout: config.promote_timeout,
             client_options: security.options,
             ..admin
         })

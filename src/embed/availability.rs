@@ -28,11 +28,6 @@ use crate::util::stopwatch::Stopwatch;
 /// The store counts as read-only after this long without a good probe.
 pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The former name of [`OUTAGE_TIMEOUT`].
-#[deprecated(note = "use OUTAGE_TIMEOUT")]
-#[doc(hidden)]
-pub const PATIENCE: Duration = OUTAGE_TIMEOUT;
-
 /// Good probes in a row after which the store counts as writable again.
 pub const RECOVERED: u32 = 3;
 

@@ -172,10 +172,6 @@ pub struct EmbedConfig {
     /// How long a promoted node may take to start as a server, or may make no progress, before it reverts to a client; see
     /// [`membership`](super::membership). The leader's value applies.
     pub promote_timeout: Duration,
-    /// The former name of [`promote_timeout`](Self::promote_timeout). It applies only while `promote_timeout` has its default value.
-    #[deprecated(note = "use promote_timeout")]
-    #[doc(hidden)]
-    pub enlist_timeout: Duration,
     /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). If `None`, servers
     /// are replaced only by operators. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is only for tests, because a server
     /// that restarts would be replaced.
@@ -231,7 +227,6 @@ pub struct EmbedConfig {
 }
 
 impl Default for EmbedConfig {
-    #[allow(deprecated, reason = "the old field has to be filled, too")]
     fn default() -> Self {
         EmbedConfig {
             backend: Backend::Embedded,
@@ -258,7 +253,6 @@ impl Default for EmbedConfig {
             cert_lifetime: CERT_LIFETIME,
             start_timeout: Duration::from_secs(60),
             promote_timeout: PROMOTE_TIMEOUT,
-            enlist_timeout: PROMOTE_TIMEOUT,
             replace_after: None,
             tls: TlsFiles::default(),
             peer_tls: TlsFiles::default(),
@@ -337,7 +331,7 @@ impl EmbedConfig {
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
     pub fn validate(&mut self) -> Result<()> {
-        if self.promotion_limit().is_zero() {
+        if self.promote_timeout.is_zero() {
             return invalid("KV_PROMOTE_TIMEOUT is 0s; a node needs some time to restart and to fetch the data, such as 5m");
         }
         if self.replace_after.is_some_and(|after| after.is_zero()) {

@@ -55,8 +55,6 @@ use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Re
 use crate::util::shortage::RecentShortage;
 use crate::util::sync::lock;
 
-mod compat;
-
 /// The state of a node.
 pub(super) struct Report {
     name: String,
@@ -230,7 +228,6 @@ impl Report {
             insert("promoted", promoted.as_ref().is_some_and(|promoted| *promoted.borrow()).into());
             insert("bootstrap", self.waiting_for().into());
             insert("foreign_clusters", self.foreign_clusters.borrow().iter().map(ForeignCluster::to_json).collect());
-            compat::add_former_keys(health);
         }
         health
     }
@@ -472,10 +469,6 @@ mod tests {
         bootstrap.send_replace(BootstrapProgress::Removed);
         assert!(report.to_json()["bootstrap"].is_null() && report.to_json()["foreign_clusters"].as_array().is_some_and(Vec::is_empty));
         report.set(|facts| facts.role = Some(Role::Client));
-        let health = report.to_json();
-        assert_eq!(health["role"], "client");
-        for (key, former) in [("promoted", "enlisted"), ("bootstrap", "founding"), ("foreign_clusters", "strangers")] {
-            assert!(health.get(key).is_some() && health.get(key) == health.get(former), "{health}");
-        }
+        assert_eq!(report.to_json()["role"], "client");
     }
 }

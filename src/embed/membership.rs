@@ -78,8 +78,6 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 
-#[allow(deprecated)]
-pub use self::compat::change_servers;
 use super::admin::Admin;
 pub use super::bootstrap::paxos::MembershipChange;
 use crate::embed::cluster::context::NodeContext;
@@ -87,7 +85,6 @@ use crate::error::{Error, Result};
 use crate::member::membership::promotion::reason;
 
 pub(super) mod commands;
-mod compat;
 mod credentials;
 pub(super) mod promote;
 mod record_change;

@@ -126,7 +126,7 @@ impl Node {
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
         let shared = control.clone();
-        let drain_timeout = config.promotion_limit();
+        let drain_timeout = config.promote_timeout;
         let server_config = Box::new(config.member());
         let hook = config.thread_hook.clone().or_else(|| config.server.thread_hook.clone());
         let thread = crate::runtime::threads::spawn_with_hook(&format!("quorate-embed-{}", config.hostname), hook, move || {
@@ -229,10 +229,10 @@ impl Node {
     /// | `mirror` | null if there is no mirror; otherwise its `source` (`copy`, `server` or `none`), `revision`, the local endpoint's `servedRevision`, `confirmedAt` in milliseconds since 1970, `fetches` (the number of full fetches), `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
     /// | `warnings` | each with `id` and `message`; `docs/monitoring.md` lists the ids |
-    /// | `promoted` | whether this client becomes a server at its next start; formerly `enlisted` |
-    /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
+    /// | `promoted` | whether this client becomes a server at its next start |
+    /// | `bootstrap` | before there is a cluster: which nodes are missing, and why |
     /// | `servers` | as [`peers`](Self::peers) |
-    /// | `foreign_clusters` | nodes of another cluster at the addresses of this one, with `address` and `cluster`; formerly `strangers` |
+    /// | `foreign_clusters` | nodes of another cluster at the addresses of this one, with `address` and `cluster` |
     /// | `backups` | `newestAt` in milliseconds since 1970 and `ageSeconds`, of this cluster's newest backup; `made` and `failed` by this process, and the `lastTry` |
     /// | `replacement` | null, unless [`EmbedConfig::replace_after`] is set: `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and `wanted`, which names the dead `server` and lists the reasons in `refused` if no client can replace it or the promotion of a client was refused, and is null otherwise |
     pub fn health_json(&self) -> serde_json::Value {

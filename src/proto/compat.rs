@@ -2,18 +2,8 @@
 //!
 //! A member's `Condition`, which it sends in pings, says whether it is fit to lead. Releases 0.1.2 and 0.1.3 do not know the problem
 //! `Rebuilding`. They receive `LostEntries` instead, which also bars the member from leading.
-//!
-//! `Consent::Tail` is the name that `Consent::LostSuffix` had in 0.1.5.
 
-use super::internal::fork::Consent;
 use super::stream::{Condition, Problem};
-
-impl Consent {
-    #[deprecated(since = "0.1.6", note = "use `Consent::LostSuffix`")]
-    #[doc(hidden)]
-    #[allow(non_upper_case_globals, reason = "it stands in for a variant")]
-    pub const Tail: Consent = Consent::LostSuffix;
-}
 
 impl Condition {
     /// The form for a ping, from which earlier releases too can tell that a rebuilding member must not lead.

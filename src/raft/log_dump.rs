@@ -48,8 +48,6 @@ use crate::raft::log::decode;
 use crate::raft::{Membership, RaftEntry};
 use crate::storage::{kind, log_dir, wal};
 
-pub(crate) mod compat;
-
 /// Maximum number of reads of an apparently damaged log before the damage is reported.
 const TRIES: u32 = 10;
 

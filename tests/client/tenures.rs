@@ -151,19 +151,3 @@ async fn lock_survives_refused_reads_and_a_lost_response_to_its_release() {
     within(lock.unlock()).await.unwrap();
     assert_eq!(server.client().prefix("lock/").count().await.unwrap(), 0);
 }
-
-#[tokio::test]
-#[allow(deprecated, reason = "the former names are the subject")]
-async fn former_names_return_the_held_condition() {
-    let server = TestServer::start().await.unwrap();
-    let session = server.client().session(TTL).await.unwrap();
-    let lock = within(session.lock("lock")).await.unwrap();
-    assert_eq!(lock.is_held(), lock.held_condition());
-
-    let leadership = within(session.election("election").campaign("")).await.unwrap();
-    assert_eq!(leadership.is_held(), leadership.held_condition());
-
-    let registration = server.client().register("nodes/a", "", TTL);
-    let tenure = within(registration.registered()).await.unwrap();
-    assert_eq!(tenure.is_held(), tenure.held_condition());
-}

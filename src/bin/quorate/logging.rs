@@ -35,7 +35,6 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-mod compat;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
 mod output;
@@ -188,9 +187,7 @@ impl<S: Subscriber> Layer<S> for WarningLayer {
 /// A message with the invalid text and an example.
 pub fn parse_filter(text: &str) -> Result<Targets, String> {
     let expected = "it must be levels and modules such as info,quorate::embed=debug,openraft=off";
-    let filter = text.parse::<Targets>().map_err(|err| format!("the log filter is {text:?}: {err}; {expected}"))?;
-    // A filter may name modules by their paths in earlier releases, so add the same directives for their current paths.
-    Ok(compat::with_moved_targets(filter))
+    text.parse().map_err(|err| format!("the log filter is {text:?}: {err}; {expected}"))
 }
 
 fn open(output: &LogOutput, rotation: &LogRotation, now: fn() -> SystemTime) -> Result<Box<dyn Write + Send>, Error> {
@@ -398,14 +395,6 @@ mod tests {
         for line in got.iter().step_by(2) {
             serde_json::from_str::<serde_json::Value>(line).unwrap();
         }
-    }
-
-    #[test]
-    fn filter_of_an_earlier_release_selects_moved_modules() {
-        let filter = parse_filter("warn,quorate::peer::link=debug,quorate::tls=debug,quorate::net::tls=error").unwrap();
-        assert!(filter.would_enable("quorate::net::peer::link::dial", &Level::DEBUG));
-        assert!(!filter.would_enable("quorate::net::peer::resolver", &Level::DEBUG));
-        assert!(!filter.would_enable("quorate::net::tls", &Level::WARN), "the current name takes precedence");
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl Succession {
             } else {
                 return None;
             };
-            Some(Succession { predecessor: server, began: Instant::now(), timeout: delay.saturating_add(config.promotion_limit()) })
+            Some(Succession { predecessor: server, began: Instant::now(), timeout: delay.saturating_add(config.promote_timeout) })
         })
     }
 

@@ -2,12 +2,10 @@
 //!
 //! - Releases 0.1.0 to 0.1.2 kept a byte order mark, whitespace and quotes around a value, and applied YAML's conversions to the values of
 //!   a file. That *former reading* still applies where a node's data or its cluster depends on it; see [`Former`].
-//! - In release 0.1.0, the name of `promote_timeout` was `enlist_timeout`.
 
 use std::path::Path;
-use std::time::Duration;
 
-use super::{EmbedConfig, PROMOTE_TIMEOUT};
+use super::EmbedConfig;
 use crate::embed::bootstrap::token::Token;
 
 /// The effect of a value's former reading, if that differs from the current reading.
@@ -42,13 +40,5 @@ impl Former {
         if let Former::Token(token) = self {
             token(config).set_former(former.as_bytes().trim_ascii());
         }
-    }
-}
-
-impl EmbedConfig {
-    /// Returns [`promote_timeout`](Self::promote_timeout), or the value that a program has set under the field's former name.
-    #[allow(deprecated, reason = "supports the old field")]
-    pub(in crate::embed) fn promotion_limit(&self) -> Duration {
-        if self.promote_timeout == PROMOTE_TIMEOUT { self.enlist_timeout } else { self.promote_timeout }
     }
 }

@@ -67,7 +67,6 @@ const fn alias(name: &'static str, alias: &'static str, read: fn(&mut EmbedConfi
 const SECRETS: [&str; 3] = ["KV_TOKEN", "KV_PREVIOUS_TOKEN", "ETCD_PASSWORD"];
 
 #[rustfmt::skip]
-#[allow(deprecated, reason = "the old name of a setting fills the old field")]
 const SETTINGS: &[Setting] = &[
     setting("KV_BACKEND", |config, text| put(&mut config.backend, match keyword(text).as_str() {
         "embedded" => Ok(Backend::Embedded),
@@ -125,8 +124,7 @@ const SETTINGS: &[Setting] = &[
         lifetime => Ok(lifetime),
     })),
     setting("KV_START_TIMEOUT", |config, text| put(&mut config.start_timeout, parse_duration(text))),
-    setting("KV_PROMOTE_TIMEOUT", |config, text| put(&mut config.promote_timeout, parse_duration(text))),
-    setting("KV_ENLIST_TIMEOUT", |config, text| put(&mut config.enlist_timeout, parse_duration(text))),
+    alias("KV_PROMOTE_TIMEOUT", "KV_ENLIST_TIMEOUT", |config, text| put(&mut config.promote_timeout, parse_duration(text))),
     setting("KV_REPLACE_AFTER", |config, text| put(&mut config.replace_after, replace_after(text))),
     setting("KV_TLS_CA", |config, text| put(&mut config.tls.ca, Ok(Some(text.into())))).with_former(Former::Path),
     setting("KV_TLS_CERT", |config, text| put(&mut config.tls.cert, Ok(Some(text.into())))).with_former(Former::Path),

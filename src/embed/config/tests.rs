@@ -108,7 +108,7 @@ fn errors_name_the_invalid_setting() {
         (&[("JOIN", "10.0.0.1"), here, ("KV_RESTORE", "true")], "KV_RESTORE is \"true\"; it must be auto or never"),
         (&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e"), ("KV_BACKUP_STORE", "/b")], "KV_BACKUP_STORE is set, but KV_BACKEND is etcd"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PROMOTE_TIMEOUT", "0s")], "KV_PROMOTE_TIMEOUT is 0s"),
-        (&[("JOIN", "10.0.0.1"), here, ("KV_ENLIST_TIMEOUT", "0s")], "KV_PROMOTE_TIMEOUT is 0s"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_PROMOTE_TIMEOUT", "0s")], "KV_PROMOTE_TIMEOUT is 0s"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_REPLACE_AFTER", "29")], "KV_REPLACE_AFTER is \"29\"; it must be 30s or more, such as"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_REPLACE_AFTER", "29.9s")], "KV_REPLACE_AFTER is \"29.9s\"; it must be 30s or more"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_REPLACE_AFTER", "soon")], "KV_REPLACE_AFTER is \"soon\"; it must be 30s or more"),
@@ -434,13 +434,9 @@ fn file_matches_variables() {
     }
 }
 
-/// The former name works both as a variable and as a field, as used by programs written for the first release.
 #[test]
-#[allow(deprecated, reason = "tests the deprecated field")]
-fn former_name_of_promote_timeout_applies() {
-    let limit = |vars: &[(&str, &str)]| from(&[&[("JOIN", "127.0.0.1")], vars].concat()).unwrap().promotion_limit().as_secs();
+fn alias_of_promote_timeout_applies_unless_both_are_set() {
+    let limit = |vars: &[(&str, &str)]| from(&[&[("JOIN", "127.0.0.1")], vars].concat()).unwrap().promote_timeout.as_secs();
     assert_eq!((limit(&[]), limit(&[("KV_PROMOTE_TIMEOUT", "1m")]), limit(&[("KV_ENLIST_TIMEOUT", "2m")])), (300, 60, 120));
     assert_eq!(limit(&[("KV_PROMOTE_TIMEOUT", "1m"), ("KV_ENLIST_TIMEOUT", "2m")]), 60);
-    let config = EmbedConfig { enlist_timeout: Duration::from_secs(9), ..EmbedConfig::default() };
-    assert_eq!(config.promotion_limit(), config.enlist_timeout);
 }

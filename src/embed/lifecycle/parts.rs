@@ -397,7 +397,7 @@ impl NodeParts {
 
     /// Takes over a server that has just started.
     fn set_server(&mut self, config: &EmbedConfig, server: Server) {
-        server.member().membership.set_promotion_timeout(config.promotion_limit());
+        server.member().membership.set_promotion_timeout(config.promote_timeout);
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
