@@ -1,6 +1,6 @@
 //! Generates Rust code from the `.proto` files in this directory. `protox` parses them, so `protoc` is not needed.
 //!
-//! The script writes two outputs to `OUT_DIR`, both included by `src/proto.rs`: one `.rs` file per package, with messages, servers and
+//! The script writes two outputs to `OUT_DIR`, both included by `src/proto.rs`: one `.rs` file per package, with messages and
 //! clients; and `quorate_descriptor.bin`, the public packages as an encoded `FileDescriptorSet` for server reflection. The generated code
 //! differs from the default in five ways:
 //! - every `bytes` field is a `bytes::Bytes`, so that decoding a request copies neither keys nor values;
@@ -33,7 +33,7 @@ const PRIVATE: [&str; 8] = [
     "quorate/internal.proto",
     "quorate/peer.proto",
     "quorate/stream.proto",
-    "quorate/founding.proto",
+    "quorate/bootstrap.proto",
     "quorate/recovery.proto",
     "quorate/node.proto",
     "quorate/standalone.proto",
@@ -82,7 +82,7 @@ fn generate() -> Result<(), Box<dyn Error>> {
     }
 
     tonic_prost_build::configure()
-        .build_server(true)
+        .build_server(false)
         .build_client(true)
         .bytes(".")
         .btree_map(".")

@@ -88,8 +88,8 @@ mod grpc {
 }
 mod quorate {
     #[allow(missing_docs, clippy::all, clippy::pedantic)]
-    pub mod founding {
-        tonic::include_proto!("quorate.founding");
+    pub mod bootstrap {
+        tonic::include_proto!("quorate.bootstrap");
     }
     #[allow(missing_docs, clippy::all, clippy::pedantic)]
     pub mod internal {
@@ -139,7 +139,7 @@ mod raw;
 #[doc(inline)]
 pub use self::grpc::health::v1 as health;
 #[doc(hidden)]
-pub use self::quorate::founding;
+pub use self::quorate::bootstrap;
 #[doc(hidden)]
 pub use self::quorate::internal;
 #[doc(hidden)]

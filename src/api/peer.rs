@@ -18,7 +18,7 @@ use crate::error::Error;
 use crate::member::{Member, REMOVED};
 use crate::net::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
 use crate::net::tls::{ClientCertificate, NodeIdentity};
-use crate::proto::founding::Envelope;
+use crate::proto::bootstrap::Envelope;
 use crate::proto::standalone;
 use crate::proto::stream::Hello;
 use crate::state::auth::Caller;
@@ -29,7 +29,7 @@ use crate::util::sync::lock;
 
 mod admission;
 
-/// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/founding.proto`. The second argument is
+/// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/bootstrap.proto`. The second argument is
 /// the node that the caller's TLS certificate identifies, if any.
 pub(crate) type BootstrapHandler =
     Arc<dyn Fn(Envelope, Option<NodeIdentity>) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
@@ -39,13 +39,15 @@ pub(crate) type BootstrapHandler =
 pub(crate) type StandaloneHandler =
     Arc<dyn Fn(standalone::Request) -> BoxFuture<'static, Result<standalone::Response, Status>> + Send + Sync>;
 
+/// The path of the calls that a [`BootstrapHandler`] handles. Nodes of 0.1.8 call it by this name.
+pub(crate) const BOOTSTRAP_CALL: &str = "/quorate.founding.Founding/Say";
+
 /// The path of the calls that a [`StandaloneHandler`] handles.
 pub(crate) const STANDALONE_CALL: &str = "/quorate.standalone.Standalone/Call";
 
 /// Maximum size of a bootstrap message. Larger ones are refused.
 const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
 
-const BOOTSTRAP: &str = "quorate.founding.Founding";
 const PEER: &str = "quorate.peer.Peer";
 
 /// Invokes the macro `$then!` with the list of the gRPC service's methods. In `Name => part.method`, `part` is the field of `Member` whose
@@ -76,7 +78,8 @@ pub(crate) fn bootstrap_router(handler: &BootstrapHandler, slow: Duration, metri
 }
 
 fn add_bootstrap(router: Router, handler: &BootstrapHandler) -> Router {
-    router.unary(BOOTSTRAP, "Say", handler, |handler: BootstrapHandler, call: CallInfo, envelope| {
+    let (service, method) = BOOTSTRAP_CALL[1..].split_once('/').expect("a path names a service and a method");
+    router.unary(service, method, handler, |handler: BootstrapHandler, call: CallInfo, envelope| {
         handler(envelope, call.certificate.and_then(|certificate| certificate.node.clone()))
     })
 }

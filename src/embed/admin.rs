@@ -35,7 +35,7 @@ use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_emb
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::net::tls::NodeKey;
-use crate::proto::founding::{Hello, OrderFailure};
+use crate::proto::bootstrap::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode, Outcome};
 use crate::runtime::executor::with_runtime;
@@ -397,8 +397,8 @@ impl Admin {
                             Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
                             outcome => return outcome,
                         },
-                        // An `Enlisted` node was promoted, but runs no server before its next start.
-                        NodeStanding::Client | NodeStanding::Enlisted => "it is a client".to_owned(),
+                        // A promoted node runs no server before its next start.
+                        NodeStanding::Client | NodeStanding::Promoted => "it is a client".to_owned(),
                     }
                 }
                 Ok(_) => "it belongs to no cluster".to_owned(),

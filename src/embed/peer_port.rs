@@ -32,7 +32,7 @@ use crate::embed::exchange::copies::{identify, meet_twin};
 use crate::embed::exchange::{Sender, observe};
 use crate::embed::membership::commands;
 use crate::net::tls::{self, NodeIdentity, Subject};
-use crate::proto::founding::Envelope;
+use crate::proto::bootstrap::Envelope;
 use crate::proto::node::Extension;
 use crate::telemetry::status::unix_ms;
 use crate::util::sync::lock;

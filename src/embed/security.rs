@@ -160,7 +160,7 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
 pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: bool) -> Result<()> {
     // The servers that the node knows: those of its cluster or, during the bootstrap, the founders in the proposal that it has accepted.
     let servers = match state {
-        NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => &known.servers,
+        NodeState::Bound { known, .. } | NodeState::Promoted { known, .. } => &known.servers,
         NodeState::Unbound(unbound) => match &unbound.accepted {
             Some((_, decision)) => &decision.founders,
             None => return Ok(()),

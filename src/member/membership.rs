@@ -2,7 +2,7 @@
 //!
 //! Any member accepts a change from a client and forwards it to the leader, which validates it as etcd does and appends it as one log
 //! entry. A change affects one member or one group of servers, and starts only after the previous change is committed. In the embedded
-//! mode, members are called *servers*, and are added by the request `Enlist`. Each request has this effect in Raft:
+//! mode, members are called *servers*, and are added by the request `AddServers`. Each request has this effect in Raft:
 //!
 //! ```text
 //! add d as a learner              d is a learner
@@ -46,7 +46,7 @@ use super::{Health, Proposer, ReadIndex};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::change_request::Change;
 use crate::proto::peer::change_response::Outcome;
-use crate::proto::peer::{AddMember, ChangeRequest, ChangeResponse, Enlist, Ineligible, Nothing, UpdateMember};
+use crate::proto::peer::{AddMember, AddServers, ChangeRequest, ChangeResponse, Ineligible, Nothing, UpdateMember};
 use crate::raft::voters::is_only_voter;
 use crate::raft::{LogId, Membership};
 use crate::runtime::environment;
@@ -136,9 +136,9 @@ impl ClusterMembership {
     pub async fn remove_dead(&self, id: u64) -> Result<()> {
         let term = self.ctx.leadership.term();
         let leads = || self.ctx.leadership.is_leader() && self.ctx.leadership.term() == term;
-        // Give the member as long to make contact as a server gets before it is replaced as dead. The `Enlist` only selects that duration,
-        // and is not executed.
-        let still_leads = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
+        // Give the member as long to make contact as a server gets before it is replaced as dead. The `AddServers` only selects that
+        // duration, and is not executed.
+        let still_leads = self.wait_for_contact(&AddServers { replaces: vec![id], ..AddServers::default() }, leads).await?;
 
         // `recent` means that this leader has heard from the member within an election timeout.
         if self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), id).recent {
@@ -161,8 +161,8 @@ impl ClusterMembership {
     ///
     /// # Errors
     /// `Ineligible`, in which case nothing was changed, or any error that other membership changes can return.
-    pub async fn add_servers(&self, servers: Enlist) -> Result<()> {
-        self.change(Change::Enlist(servers)).await.map(drop)
+    pub async fn add_servers(&self, servers: AddServers) -> Result<()> {
+        self.change(Change::AddServers(servers)).await.map(drop)
     }
 
     /// Makes a change only while this member leads in `term`, because the next leader has its own view of which members are dead. Returns
@@ -205,13 +205,13 @@ impl ClusterMembership {
 
         // Extend the deadline when adding servers, because the leader first waits to hear from the other members, for up to `DEAD_TIMEOUTS`
         // election timeouts.
-        let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
+        let timeouts = if matches!(change, Change::AddServers(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
         let deadline = self.ctx.deadline() + timeouts * self.ctx.options.election_timeout;
         let mut backoff = LEADER_BACKOFF;
 
         // With `strict_reconfig`, a change fails at once if there is no leader and no quorum is up. Adding servers is exempt, because it
         // has its own checks.
-        let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::Enlist(_));
+        let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::AddServers(_));
         let mut has_leader = self.ctx.leadership.has_leader();
         loop {
             if is_strict && !has_leader {
@@ -278,7 +278,7 @@ impl ClusterMembership {
 
         let sent = if self.ctx.leadership.is_leader() {
             // Adding servers is confined to the current term, because it relies on which members this leader has heard from.
-            let term = matches!(change, Change::Enlist(_)).then(|| self.ctx.leadership.term());
+            let term = matches!(change, Change::AddServers(_)).then(|| self.ctx.leadership.term());
             self.change_as_leader(&change, term).await
         } else {
             Ok(Sent::NotExecuted)
@@ -303,7 +303,7 @@ impl ClusterMembership {
     async fn change_as_leader(&self, change: &Change, term: Option<u64>) -> Result<Sent<(u64, u64)>> {
         let leads = || self.ctx.leadership.is_leader() && term.is_none_or(|term| self.ctx.leadership.term() == term);
         // A new leader has heard from no member yet. Before it adds servers, it waits, so that it does not take live members for dead.
-        if let Change::Enlist(servers) = change
+        if let Change::AddServers(servers) = change
             && !self.wait_for_contact(servers, leads).await?
         {
             return Ok(Sent::NotExecuted);

@@ -63,7 +63,7 @@ use crate::member::{Health, Member};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::transport::set_simulated_network;
 use crate::net::tls::Tls;
-use crate::proto::peer::{Enlist, Enlisted};
+use crate::proto::peer::{AddServers, NewServer};
 use crate::raft::machine::Clock;
 use crate::runtime::environment::{self, Process};
 use crate::server::{IdScheme, MemberParts, OpenError, OpenMember, Origin, check_log_matches, load_state_machine};
@@ -593,9 +593,9 @@ impl Cluster {
     /// Adds servers in one change through member `at`, optionally replacing one.
     pub async fn add_servers(&self, at: usize, members: &[usize], replaces: Option<u64>, even_alive: bool) -> Option<Result<()>> {
         let node = |member: usize| (member as u128).to_be_bytes().to_vec().into();
-        let members = members.iter().map(|&member| Enlisted { peer_urls: vec![Self::peer_url(member)], node: node(member) });
-        let enlist = Enlist { members: members.collect(), replaces: replaces.into_iter().collect(), even_alive };
-        self.call_at(at, move |running| async move { running.membership.add_servers(enlist).await }).await
+        let members = members.iter().map(|&member| NewServer { peer_urls: vec![Self::peer_url(member)], node: node(member) });
+        let servers = AddServers { members: members.collect(), replaces: replaces.into_iter().collect(), even_alive };
+        self.call_at(at, move |running| async move { running.membership.add_servers(servers).await }).await
     }
 
     /// The voter sets in a member's log (two in a joint membership), and whether that membership is committed.

@@ -3,9 +3,9 @@
 //!
 //! ```text
 //! cargo full --test embed bootstrap:: -- --nocapture                               # prints statistics
-//! FOUNDING_SEEDS=10000 cargo full --test embed bootstrap::sim::seeds -- --nocapture    # more seeds
-//! FOUNDING_SEED=77 cargo full --test embed bootstrap::sim::one_seed -- --nocapture     # replays one seed, with its trace
-//! FOUNDING_DEEP=1 cargo full --release --test embed ::model_ -- --nocapture --test-threads 1   # includes the larger model cases
+//! BOOTSTRAP_SEEDS=10000 cargo full --test embed bootstrap::sim::seeds -- --nocapture    # more seeds
+//! BOOTSTRAP_SEED=77 cargo full --test embed bootstrap::sim::one_seed -- --nocapture     # replays one seed, with its trace
+//! BOOTSTRAP_DEEP=1 cargo full --release --test embed ::model_ -- --nocapture --test-threads 1   # includes the larger model cases
 //! ```
 
 mod life;

@@ -4,8 +4,8 @@
 //! The test needs root and `ip`, so it is ignored by default.
 //!
 //! ```text
-//! FOUNDING_ROUNDS=50 cargo test --test embed namespaces:: -- --include-ignored --nocapture
-//! FOUNDING_ROUND=17 cargo test --test embed namespaces:: -- --include-ignored --nocapture      # replays one round
+//! BOOTSTRAP_ROUNDS=50 cargo test --test embed namespaces:: -- --include-ignored --nocapture
+//! BOOTSTRAP_ROUND=17 cargo test --test embed namespaces:: -- --include-ignored --nocapture      # replays one round
 //! ```
 
 use std::collections::BTreeSet;
@@ -75,6 +75,6 @@ fn round(number: u64) -> String {
 #[test]
 #[ignore = "needs root for network namespaces"]
 fn five_processes_bootstrap_one_cluster() {
-    let rounds = setting("FOUNDING_ROUND").map_or(0..setting("FOUNDING_ROUNDS").unwrap_or(2), |one| one..one + 1);
+    let rounds = setting("BOOTSTRAP_ROUND").map_or(0..setting("BOOTSTRAP_ROUNDS").unwrap_or(2), |one| one..one + 1);
     rounds.for_each(|number| println!("{}", round(number)));
 }

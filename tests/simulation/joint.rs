@@ -92,7 +92,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
         // The change may be refused temporarily, because a dead server must be detected first.
         let Some(leader) = cluster.leader() else { return false };
         let done = cluster.add_servers(leader, &new, replaces, change == Change::Replace).await;
-        cluster.note(&format!("{new:?} are enlisted: {done:?}"));
+        cluster.note(&format!("{new:?} are added: {done:?}"));
         matches!(done, Some(Ok(())))
     })
     .await;

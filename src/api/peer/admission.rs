@@ -22,7 +22,7 @@
 use http::HeaderMap;
 use tonic::Status;
 
-use super::STANDALONE_CALL;
+use super::{BOOTSTRAP_CALL, STANDALONE_CALL};
 use crate::member::{OTHER_DATA, REMOVED};
 use crate::net::peer::unary;
 use crate::net::tls::ClientCertificate;
@@ -30,13 +30,12 @@ use crate::proto::stream::Hello;
 use crate::raft::members::Members;
 use crate::storage::dir::Identity;
 
-const SAY: &str = "/quorate.founding.Founding/Say";
 const MEMBERS: &str = "/quorate.peer.Peer/Members";
 
 /// Checks that the caller's certificate permits a unary call. Bootstrap messages are allowed with any certificate, because they are signed
 /// with an HMAC.
 pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Option<&ClientCertificate>) -> Result<(), Status> {
-    if path == SAY {
+    if path == BOOTSTRAP_CALL {
         return Ok(());
     }
     // A port that asks for no certificates has nothing to check.
@@ -50,7 +49,7 @@ pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Op
 
 /// Checks the ids in the headers of a unary call, if the call needs them.
 pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, members: &Members) -> Result<(), Status> {
-    if path == SAY {
+    if path == BOOTSTRAP_CALL {
         return Ok(());
     }
     match unary::from_headers(headers)? {

@@ -16,7 +16,7 @@ use crate::embed::cluster::refusal::not_embedded;
 use crate::embed::probe::nodes::ADDRESSES_MAX;
 use crate::error::{Error, Result};
 use crate::net::tls::Trust;
-use crate::proto::founding::Hello;
+use crate::proto::bootstrap::Hello;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
 

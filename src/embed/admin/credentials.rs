@@ -12,7 +12,7 @@ use crate::embed::cluster::refusal::NO_OWN_CA;
 use crate::error::Result;
 use crate::member::membership::promotion::ineligible;
 use crate::net::tls::{NodeKey, certificate_pem};
-use crate::proto::founding::Hello;
+use crate::proto::bootstrap::Hello;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{CredentialsRequest, Outcome, Revocation};
 use crate::storage::files::{make_dir, write_whole};

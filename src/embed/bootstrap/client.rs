@@ -13,12 +13,12 @@ use tonic::{Code, Status};
 use super::paxos::{NodeId, NodeRequest, NodeResponse};
 use super::token::{Kind, Token};
 use super::wire;
+use crate::api::peer::BOOTSTRAP_CALL;
 use crate::member::{drift_ms, wall_clock_ms};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::peer::PeerChannel;
 use crate::net::tls::{NodeIdentity, NodeTls};
-use crate::proto::founding::Envelope;
-use crate::proto::founding::founding_client::FoundingClient;
+use crate::proto::bootstrap::Envelope;
 use crate::proto::node::Extension;
 use crate::util::sync::lock;
 
@@ -173,11 +173,8 @@ impl NodeClient {
 
         let token = self.older_token.and_then(|index| self.dialer.older_tokens.get(index)).unwrap_or(&self.dialer.token);
         let envelope = wire::request(token, to, request, extension);
-        let sent = envelope.clone();
         let asked = wall_clock_ms();
-        let response = self.channel.call(limit, |transport| async move {
-            FoundingClient::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX).say(sent).await
-        });
+        let response = self.channel.unary(BOOTSTRAP_CALL, tonic::Request::new(envelope.clone()), MESSAGE_BYTES_MAX, limit);
         let (response, extension) = wire::open_response(token, &envelope, &response.await?)?;
 
         // All nodes share the token, so the seal does not show which node has responded; only the certificate does. It must match the node

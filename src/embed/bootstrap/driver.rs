@@ -85,13 +85,13 @@ pub(crate) enum WaitCause {
 }
 
 impl BootstrapProgress {
-    /// Returns the progress for this state, or `None` if the node is unbound. An `Enlisted` node is a client that was promoted, and runs as
-    /// a server only from its next start on. `serves` is true if the node has restarted since its promotion.
+    /// Returns the progress for this state, or `None` if the node is unbound. A promoted node runs as a server only from its next start on.
+    /// `serves` is true if the node has restarted since its promotion.
     fn of(state: &NodeState, serves: bool) -> Option<BootstrapProgress> {
         Some(match state {
             NodeState::Unbound(_) => return None,
             NodeState::Bound { role, known } => BootstrapProgress::Bound(*role, known.clone()),
-            NodeState::Enlisted { known, .. } => BootstrapProgress::Bound(if serves { Role::Server } else { Role::Client }, known.clone()),
+            NodeState::Promoted { known, .. } => BootstrapProgress::Bound(if serves { Role::Server } else { Role::Client }, known.clone()),
             NodeState::Removed { .. } => BootstrapProgress::Removed,
         })
     }
@@ -666,7 +666,7 @@ impl Core {
             self.progress.send_replace(progress);
         }
 
-        let is_promoted = matches!(state, NodeState::Enlisted { .. }) && !self.paxos.serves();
+        let is_promoted = matches!(state, NodeState::Promoted { .. }) && !self.paxos.serves();
         if is_promoted != *self.promoted.borrow() {
             self.promoted.send_replace(is_promoted);
         }

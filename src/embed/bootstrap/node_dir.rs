@@ -216,8 +216,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
         _ if is_superseded || is_copy => return start_over(dir, node, &state, file, options),
         // A `Bound` node belongs to a cluster. If it is a client, any server data is left from an earlier time as a server.
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
-        // An `Enlisted` node is a client that was promoted to the member `grant.member`. Data of any other member is left over too.
-        NodeState::Enlisted { grant, .. } => {
+        // Data of any member other than the granted one is left over too.
+        NodeState::Promoted { grant, .. } => {
             matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
         }
         NodeState::Bound { role: Role::Server, .. } | NodeState::Unbound(_) => false,

@@ -125,8 +125,8 @@ pub struct PaxosNode {
     ready_since: Option<u64>,
     /// The tick before which this node does not propose.
     quiet_until: u64,
-    /// Whether this node was already `Enlisted` (promoted to a server) when it started. A promotion takes effect only at the next start, so
-    /// an enlisted node runs as a server if this is set, and still as a client otherwise.
+    /// Whether this node was already promoted when it started. A promotion takes effect only at the next start, so a promoted node runs as a
+    /// server if this is set, and still as a client otherwise.
     serves: bool,
 }
 
@@ -139,7 +139,7 @@ impl PaxosNode {
         let join = list.entries.clone();
         let mut list = list;
         let mut state = state;
-        let serves = matches!(state, NodeState::Enlisted { .. });
+        let serves = matches!(state, NodeState::Promoted { .. });
 
         if let NodeState::Unbound(unbound) = &mut state {
             match &unbound.accepted {
@@ -198,7 +198,7 @@ impl PaxosNode {
     pub fn bound(&self) -> Option<(Role, &ClusterView)> {
         match &self.state {
             NodeState::Bound { role, known } => Some((*role, known)),
-            NodeState::Enlisted { known, .. } => Some((if self.serves { Role::Server } else { Role::Client }, known)),
+            NodeState::Promoted { known, .. } => Some((if self.serves { Role::Server } else { Role::Client }, known)),
             _ => None,
         }
     }
@@ -300,7 +300,7 @@ impl PaxosNode {
             NodeResponse::Promise { who, ballot, accepted } => return self.promised(at, who, ballot, accepted),
             NodeResponse::Accepted { who, ballot } => return self.accepted(at, who, ballot),
             // Bootstrap never sends the requests that produce these responses.
-            NodeResponse::Present { .. } | NodeResponse::Enlisted { .. } | NodeResponse::Ordered { .. } => {}
+            NodeResponse::Present { .. } | NodeResponse::Promoted { .. } | NodeResponse::Ordered { .. } => {}
         }
         Vec::new()
     }
@@ -359,7 +359,7 @@ impl PaxosNode {
         match &mut self.state {
             NodeState::Unbound(_) => self.bind(known),
             NodeState::Removed { .. } => Vec::new(),
-            NodeState::Bound { known: ours, .. } | NodeState::Enlisted { known: ours, .. } => {
+            NodeState::Bound { known: ours, .. } | NodeState::Promoted { known: ours, .. } => {
                 if ours.decision.cluster != known.decision.cluster {
                     vec![Effect::Conflict { ours: ours.decision.cluster, theirs: known.decision.cluster }]
                 } else if ours.as_of < known.as_of && !known.servers.is_empty() {
@@ -391,13 +391,13 @@ impl PaxosNode {
         vec![Effect::Save(self.state.clone())]
     }
 
-    /// Handles an operator's removal of this node, whether it is a server or a client. An `Enlisted` node, which was promoted but has not
-    /// become a voter yet, only becomes a client again; a second call removes that client.
+    /// Handles an operator's removal of this node, whether it is a server or a client. A promoted node, which does not vote yet, only
+    /// becomes a client again; a second call removes that client.
     pub fn removed(&mut self) -> Vec<Effect> {
         self.serves = false;
         self.state = match &self.state {
             NodeState::Bound { known, .. } => NodeState::Removed { cluster: known.decision.cluster },
-            NodeState::Enlisted { known, .. } => NodeState::Bound { role: Role::Client, known: known.clone() },
+            NodeState::Promoted { known, .. } => NodeState::Bound { role: Role::Client, known: known.clone() },
             _ => return Vec::new(),
         };
         vec![Effect::Save(self.state.clone())]

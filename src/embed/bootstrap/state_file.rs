@@ -47,7 +47,7 @@ pub(crate) const FILE: &str = crate::storage::kind::NODE_STATE;
 const FORMAT: u64 = 2;
 
 /// The oldest version that can represent a promoted node.
-const ENLISTED_FORMAT: u64 = 2;
+const PROMOTED_FORMAT: u64 = 2;
 
 /// Reads the node's id and state from a directory; `None` if there is no state file.
 ///
@@ -68,7 +68,7 @@ pub(crate) fn write(dir: &Path, node: NodeId, state: &NodeState) -> Result<()> {
 
 pub(super) fn encode(node: NodeId, state: &NodeState) -> String {
     let mut whole = Map::new();
-    let format = if matches!(state, NodeState::Enlisted { .. }) { ENLISTED_FORMAT } else { 1 };
+    let format = if matches!(state, NodeState::Promoted { .. }) { PROMOTED_FORMAT } else { 1 };
     whole.insert("format".into(), format.into());
     whole.insert("node".into(), hex(node.0));
     whole.insert("state".into(), state_to_json(state));
@@ -151,7 +151,7 @@ fn state_to_json(state: &NodeState) -> Value {
             json!({ "unbound": unbound })
         }
         NodeState::Bound { role, known } => json!({ "bound": known_to_json(known, [("role", role.to_string().into())]) }),
-        NodeState::Enlisted { known, grant } => {
+        NodeState::Promoted { known, grant } => {
             // The ids are stored as text, because many JSON readers lose precision in large numbers.
             let id = |id: u64| format!("{id:016x}").into();
             let grant = [("member", id(grant.member)), ("of", id(grant.cluster)), ("since", grant.since.into())];
@@ -209,7 +209,7 @@ fn state_from_json(value: &Value) -> Option<NodeState> {
         "enlisted" => {
             let id = |name: &str| u64::from_str_radix(of.get(name)?.as_str()?, 16).ok();
             let grant = PromotionGrant { member: id("member")?, cluster: id("of")?, since: of.get("since")?.as_u64()? };
-            Some(NodeState::Enlisted { known: known(of)?, grant })
+            Some(NodeState::Promoted { known: known(of)?, grant })
         }
         "removed" => Some(NodeState::Removed { cluster: from_hex(of.get("cluster")?)? }),
         _ => None,
@@ -282,7 +282,7 @@ mod tests {
             NodeState::Unbound(Unbound { promised: Some(ballot), accepted: Some((ballot, decision)), ..unbound }),
             NodeState::Bound { role: Role::Server, known: known.clone() },
             NodeState::Bound { role: Role::Client, known: known.clone() },
-            NodeState::Enlisted { known, grant: PromotionGrant { member: u64::MAX, cluster: 1, since: u64::MAX } },
+            NodeState::Promoted { known, grant: PromotionGrant { member: u64::MAX, cluster: 1, since: u64::MAX } },
             NodeState::Removed { cluster: 7 },
         ]
     }

@@ -9,7 +9,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use tonic::Status;
 
-use crate::proto::founding::Envelope;
+use crate::proto::bootstrap::Envelope;
 
 mod compat;
 

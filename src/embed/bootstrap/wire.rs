@@ -6,7 +6,7 @@
 //!
 //! Every request except `Hello` and `Present` carries its recipient's id. A wiped node has a new id, so a recorded request cannot be
 //! replayed against it. A request that must not take effect twice carries a single-use value: a change of the membership (`Order`) has a
-//! ticket from the server's last response to `Present`, and a promotion (`Enlist`) has an index of the Raft log.
+//! ticket from the server's last response to `Present`, and a promotion (`Promote`) has an index of the Raft log.
 //!
 //! Each message also carries an [`Extension`], with data that is not part of Paxos, such as the sender's public key and its *report* about
 //! itself.
@@ -24,10 +24,10 @@ use super::paxos::{
     Refusal,
 };
 use super::token::{Kind, Token};
-use crate::proto::founding as proto;
-use crate::proto::founding::order::Order as ProtoChange;
-use crate::proto::founding::question::Question as ProtoRequest;
-use crate::proto::founding::reply::Reply as ProtoResponse;
+use crate::proto::bootstrap as proto;
+use crate::proto::bootstrap::order::Order as ProtoChange;
+use crate::proto::bootstrap::question::Question as ProtoRequest;
+use crate::proto::bootstrap::reply::Reply as ProtoResponse;
 use crate::proto::node::Extension;
 
 /// Version of the messages.
@@ -83,8 +83,8 @@ pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest, 
             from: from.as_ref().map(|(_, who)| node_to(who)),
             cluster: from.as_ref().map_or_else(Bytes::new, |(cluster, _)| id(*cluster)),
         }),
-        NodeRequest::Enlist { known, grant: PromotionGrant { member, cluster, since } } => {
-            ProtoRequest::Enlist(proto::Enlist { member: *member, cluster: *cluster, since: *since, known: Some(known_to(known)) })
+        NodeRequest::Promote { known, grant: PromotionGrant { member, cluster, since } } => {
+            ProtoRequest::Promote(proto::Promote { member: *member, cluster: *cluster, since: *since, known: Some(known_to(known)) })
         }
         NodeRequest::Order { ticket, order } => ProtoRequest::Order(proto::Order { ticket: id(*ticket), order: Some(change_to(order)) }),
     };
@@ -125,8 +125,8 @@ pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelop
             ProtoRequest::Present(proto::Present { from: Some(who), cluster }) => {
                 NodeRequest::Present { from: Some((from_id(&cluster)?, founder_from(who)?)) }
             }
-            ProtoRequest::Enlist(proto::Enlist { member, cluster, since, known }) => {
-                NodeRequest::Enlist { known: known_from(known?)?, grant: PromotionGrant { member, cluster, since } }
+            ProtoRequest::Promote(proto::Promote { member, cluster, since, known }) => {
+                NodeRequest::Promote { known: known_from(known?)?, grant: PromotionGrant { member, cluster, since } }
             }
             ProtoRequest::Order(order) => NodeRequest::Order { ticket: from_id(&order.ticket)?, order: change_from(order.order?)? },
         })
@@ -157,13 +157,13 @@ pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &Node
             who: Some(node_to(who)),
             standing: match standing {
                 NodeStanding::Client => 1,
-                NodeStanding::Enlisted => 2,
+                NodeStanding::Promoted => 2,
                 NodeStanding::Server => 3,
             },
             known: Some(known_to(known)),
             ticket: id(*ticket),
         }),
-        NodeResponse::Enlisted { .. } => ProtoResponse::Enlisted(proto::Hello {}),
+        NodeResponse::Promoted { .. } => ProtoResponse::Promoted(proto::Hello {}),
         NodeResponse::Ordered { outcome, .. } => {
             let failure = outcome.as_ref().err().cloned().map(|Refusal { reason, what }| proto::OrderFailure { reason, what });
             ProtoResponse::Ordered(proto::Ordered { failure })
@@ -221,14 +221,14 @@ pub(crate) fn open_response(
                 who: founder_from(who?)?,
                 standing: match standing {
                     1 => NodeStanding::Client,
-                    2 => NodeStanding::Enlisted,
+                    2 => NodeStanding::Promoted,
                     3 => NodeStanding::Server,
                     _ => return None,
                 },
                 known: known_from(known?)?,
                 ticket: from_id(&ticket)?,
             },
-            ProtoResponse::Enlisted(_) => NodeResponse::Enlisted { who },
+            ProtoResponse::Promoted(_) => NodeResponse::Promoted { who },
             ProtoResponse::Ordered(proto::Ordered { failure }) => NodeResponse::Ordered {
                 who,
                 outcome: match failure {
@@ -364,7 +364,7 @@ mod tests {
             NodeRequest::Decided { decision: decision() },
             NodeRequest::Present { from: None },
             NodeRequest::Present { from: Some((77, node_info(3))) },
-            NodeRequest::Enlist { known: known(), grant: PromotionGrant { member: u64::MAX, cluster: 1, since: 2 } },
+            NodeRequest::Promote { known: known(), grant: PromotionGrant { member: u64::MAX, cluster: 1, since: 2 } },
             NodeRequest::Order { ticket: 4, order: MembershipChange::Grow { nodes: vec!["a:1".into(), "b:2".into()] } },
             NodeRequest::Order { ticket: 4, order: MembershipChange::Replace { server: "n1".into(), by: "b:2".into(), even_alive: true } },
             NodeRequest::Order { ticket: 4, order: MembershipChange::Remove { server: "n1".into() } },
@@ -385,10 +385,10 @@ mod tests {
             NodeResponse::Promise { who: node_info(2), ballot, accepted: Some((ballot, decision())) },
             NodeResponse::Accepted { who, ballot },
             NodeResponse::Refused { who, ballot, promised: Ballot { round: 4, by: NodeId(9) } },
-            NodeResponse::Present { who: node_info(2), standing: NodeStanding::Enlisted, known: known.clone(), ticket: 5 },
+            NodeResponse::Present { who: node_info(2), standing: NodeStanding::Promoted, known: known.clone(), ticket: 5 },
             NodeResponse::Bound { who, known },
             NodeResponse::Removed { who },
-            NodeResponse::Enlisted { who },
+            NodeResponse::Promoted { who },
             NodeResponse::Ordered { who, outcome: Ok(()) },
             NodeResponse::Ordered { who, outcome: Err(Refusal { reason: "Busy".into(), what: "n1".into() }) },
         ]

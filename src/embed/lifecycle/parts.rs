@@ -127,8 +127,8 @@ impl NodeParts {
         // derived id means a lost file.
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let has_joined = state.known().is_some();
-        // `Enlisted` is a client that was promoted, and becomes a server at this start.
-        let is_server = matches!(state, NodeState::Bound { role: Role::Server, .. } | NodeState::Enlisted { .. });
+        // A promoted client becomes a server at this start.
+        let is_server = matches!(state, NodeState::Bound { role: Role::Server, .. } | NodeState::Promoted { .. });
         let cluster_id = state.known().and_then(|known| raft_cluster_id(&known.decision));
         // The *verdicts* are the arbiter's stored decisions. A server that restarts needs its arbiter before `join`. A node that has no
         // cluster yet opens the arbiter in `join`, if it becomes a server.

@@ -25,7 +25,7 @@ use crate::embed::recovery::{rebuild, survey};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::net::tls::NodeIdentity;
-use crate::proto::founding::OrderFailure;
+use crate::proto::bootstrap::OrderFailure;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, ListedNode, Outcome, Record};
 

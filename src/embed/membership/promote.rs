@@ -1,6 +1,6 @@
 //! Informs client nodes of their promotion to servers.
 //!
-//! A promotion begins in the Raft log, which a client does not follow. So a server sends the node an `Enlist` request with the id of its
+//! A promotion begins in the Raft log, which a client does not follow. So a server sends the node a `Promote` request with the id of its
 //! new member. The node stores that id, and runs the member once it starts as a server.
 
 use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse, PromotionGrant};
@@ -23,14 +23,14 @@ pub(in crate::embed) async fn inform(server: &Server, node: &NodeContext, is_sel
         // The node may have moved since its promotion.
         let url = node.roster.get(promoted).map(|contact| contact.who.peer_url).or_else(|| listed.member.peer_urls.first().cloned())?;
         let grant = PromotionGrant { member: id, cluster: server.cluster_id(), since };
-        let request = NodeRequest::Enlist { known: known.clone(), grant };
+        let request = NodeRequest::Promote { known: known.clone(), grant };
         Some(async move { (id, node.client(url).request(Some(promoted), &request).await.map(|reply| reply.response)) })
     });
 
     for (id, response) in join_few(requests.collect::<Vec<_>>()).await {
         let member = format_args!("{id:x}");
         match response {
-            Ok(NodeResponse::Enlisted { .. }) => {
+            Ok(NodeResponse::Promoted { .. }) => {
                 tracing::info!(%member, "a node was promoted, and has to be restarted unless it is supervised");
                 informed.push(id);
             }

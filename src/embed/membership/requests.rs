@@ -23,7 +23,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::member::MemberInfo;
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
-use crate::proto::peer::{Enlist, Enlisted};
+use crate::proto::peer::{AddServers, NewServer};
 use crate::runtime::tasks::join_few;
 use crate::server::Server;
 
@@ -265,9 +265,9 @@ async fn stalled_promotions(server: &Server, node: &NodeContext) -> BTreeMap<u64
 }
 
 /// The change of the Raft membership that promotes these nodes.
-pub(in crate::embed) fn promotion(new: Vec<NodeInfo>, replaces: Vec<u64>, even_alive: bool) -> Enlist {
-    let member = |who: NodeInfo| Enlisted { peer_urls: vec![who.peer_url], node: Bytes::copy_from_slice(&who.node.0.to_be_bytes()) };
-    Enlist { members: new.into_iter().map(member).collect(), replaces, even_alive }
+pub(in crate::embed) fn promotion(new: Vec<NodeInfo>, replaces: Vec<u64>, even_alive: bool) -> AddServers {
+    let member = |who: NodeInfo| NewServer { peer_urls: vec![who.peer_url], node: Bytes::copy_from_slice(&who.node.0.to_be_bytes()) };
+    AddServers { members: new.into_iter().map(member).collect(), replaces, even_alive }
 }
 
 /// The client at an address, if it can be promoted.

@@ -19,7 +19,7 @@ use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::roster::{Contact, RECENT};
-use crate::proto::founding::Hello;
+use crate::proto::bootstrap::Hello;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode};
 

@@ -70,9 +70,9 @@ impl ServerCluster<'_> {
         let names = self.server.client().last_members();
         let own = self.server.member_id();
 
-        // A promoted member (`enlisted` is not 0) may vote before it has the data. It announces its name only after it has applied the
+        // A promoted member may vote before it has the data. It announces its name only after it has applied the
         // membership that lists it, so a voter that is not `published` is still fetching the data.
-        let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.enlisted != 0 && !listed.published;
+        let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.promotion_group != 0 && !listed.published;
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
@@ -248,7 +248,7 @@ impl ServerCluster<'_> {
 
         let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
         // `Ok(false)` means that this server no longer leads in `term`, and has changed nothing.
-        match (self.server.member().membership.change_in_term(Change::Enlist(change), *term).await, purpose) {
+        match (self.server.member().membership.change_in_term(Change::AddServers(change), *term).await, purpose) {
             (Ok(false), _) => return Outcome::Postponed("another server leads".into()),
             (Err(Error::Ineligible { reason, what }), _) => {
                 tracing::debug!(?nodes, reason, what, "failed to promote clients automatically");

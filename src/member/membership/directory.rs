@@ -45,9 +45,9 @@ pub(crate) struct MemberInfo {
 }
 
 impl MemberInfo {
-    /// Whether the member was added as a server of the embedded mode (`enlisted` is not 0), and does not vote yet.
+    /// Whether the member was added as a server of the embedded mode, and does not vote yet.
     pub fn is_being_promoted(&self) -> bool {
-        self.member.enlisted != 0 && !self.votes
+        self.member.promotion_group != 0 && !self.votes
     }
 }
 

@@ -172,9 +172,9 @@ impl MembershipView {
                     return Err(ApplyError::MemberNotLearner.into());
                 }
                 // Besides a learner that lags, two others are refused:
-                // - One that `Change::Enlist` has added (`enlisted` is not 0). The module `promotion` promotes it together with its group.
+                // - One that `Change::AddServers` has added. The module `promotion` promotes it together with its group.
                 // - With `strict`, one that is down, because promoting it would reduce fault tolerance. etcd lacks this check.
-                if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
+                if member.promotion_group != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
                     return Err(ApplyError::LearnerNotReady.into());
                 }
 
@@ -189,7 +189,7 @@ impl MembershipView {
 
                 Ok((*id, self.with(|voters, _| voters.extend([*id]))?))
             }
-            Change::Enlist(servers) => self.plan_servers(servers, new_id),
+            Change::AddServers(servers) => self.plan_servers(servers, new_id),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! - A member that a client has added as a voter starts as a learner if it would raise the quorum. It is promoted individually, by the
 //!   rules of [`ready_voter`](MembershipView::ready_voter).
-//! - *Servers*, the members of the embedded mode, are added by an `Enlist` request, and are promoted as a group.
+//! - *Servers*, the members of the embedded mode, are added by an `AddServers` request, and are promoted as a group.
 //!
 //! A member is *up*, or active, if the leader has heard from it within an election timeout. It *has the log*, or is in sync, if it lacks at
 //! most a small part of the leader's log.
@@ -24,7 +24,7 @@
 //! [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be replaced in turn.
 //!
 //! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
-//! records its group in `enlisted` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
+//! records its group in `promotion_group` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
 //! so any leader can continue after a leader change or a restart. Any leader also completes a joint membership. Only the timer that detects
 //! a learner without progress ([`StallTimers`]) restarts with each new leader.
 //!
@@ -71,7 +71,7 @@ use super::plan::{MembershipView, Plan, checked_urls};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::hex_list;
 use crate::proto::internal::Member;
-use crate::proto::peer::{Enlist, Enlisted};
+use crate::proto::peer::{AddServers, NewServer};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 use crate::raft::voters::quorum;
@@ -123,13 +123,17 @@ enum Step {
 /// The learners that are to be promoted together.
 fn added_servers(membership: &Membership) -> BTreeMap<u64, &Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    membership.nodes().filter(|(id, member)| member.enlisted != 0 && !voters.contains(id)).map(|(&id, member)| (id, member)).collect()
+    membership
+        .nodes()
+        .filter(|(id, member)| member.promotion_group != 0 && !voters.contains(id))
+        .map(|(&id, member)| (id, member))
+        .collect()
 }
 
 /// Whether an automatic change of the voters is pending.
 pub(super) fn is_changing(membership: &Membership) -> bool {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let will_vote = |(id, member): (&u64, &Member)| !voters.contains(id) && (member.enlisted != 0 || member.voter_to_be);
+    let will_vote = |(id, member): (&u64, &Member)| !voters.contains(id) && (member.promotion_group != 0 || member.voter_to_be);
     membership.get_joint_config().len() > 1 || membership.nodes().any(will_vote)
 }
 
@@ -159,8 +163,8 @@ impl MembershipView {
     }
 
     /// Checks whether these servers may be added. Returns the first server's id and the entry to append.
-    pub(super) fn plan_servers(&self, servers: &Enlist, new_id: &mut dyn FnMut() -> u64) -> Result<(u64, Plan)> {
-        let Enlist { members: new, replaces, even_alive } = servers;
+    pub(super) fn plan_servers(&self, servers: &AddServers, new_id: &mut dyn FnMut() -> u64) -> Result<(u64, Plan)> {
+        let AddServers { members: new, replaces, even_alive } = servers;
         if new.is_empty() || new.iter().any(|server| server.node.len() != NODE_BYTES) {
             return Err(Error::Failed("the request to add servers lists no servers, or has a malformed node id".into()));
         }
@@ -173,7 +177,7 @@ impl MembershipView {
         // The id of the first server names the group.
         let mut members = self.nodes();
         let mut group = 0;
-        for Enlisted { peer_urls, node } in new {
+        for NewServer { peer_urls, node } in new {
             let urls = checked_urls(peer_urls)?;
 
             // A node must not be a member twice, unless it replaces its own dead member. That happens if the node's machine was rolled back
@@ -195,7 +199,8 @@ impl MembershipView {
 
             let id = new_id();
             group = if group == 0 { id } else { group };
-            let member = Member { peer_urls: urls, node: node.clone(), enlisted: group, replaces: replaces.clone(), ..Member::default() };
+            let member =
+                Member { peer_urls: urls, node: node.clone(), promotion_group: group, replaces: replaces.clone(), ..Member::default() };
             members.insert(id, member);
         }
 
@@ -323,7 +328,7 @@ impl ClusterMembership {
     /// As the leader, waits long enough to hear from all live members. A new leader has not heard from any member yet, and would otherwise
     /// consider them dead. The wait is one election timeout, or [`DEAD_TIMEOUTS`] of them if `servers` replaces a server as dead. Returns
     /// whether this member still leads afterwards, according to `leads`.
-    pub(super) async fn wait_for_contact(&self, servers: &Enlist, leads: impl Fn() -> bool) -> Result<bool> {
+    pub(super) async fn wait_for_contact(&self, servers: &AddServers, leads: impl Fn() -> bool) -> Result<bool> {
         let timeouts = if servers.replaces.is_empty() || servers.even_alive { 1 } else { DEAD_TIMEOUTS };
         for _ in 0..timeouts {
             if !leads() {
@@ -476,13 +481,13 @@ mod tests {
         vec![id; NODE_BYTES].into()
     }
 
-    fn servers(urls: &[u64], replaces: &[u64]) -> Enlist {
-        let members = urls.iter().map(|&id| Enlisted { peer_urls: url(id), node: node(id as u8) }).collect();
-        Enlist { members, replaces: replaces.to_vec(), even_alive: false }
+    fn servers(urls: &[u64], replaces: &[u64]) -> AddServers {
+        let members = urls.iter().map(|&id| NewServer { peer_urls: url(id), node: node(id as u8) }).collect();
+        AddServers { members, replaces: replaces.to_vec(), even_alive: false }
     }
 
     /// New members get ids starting at 90.
-    fn plan(view: &MembershipView, servers: &Enlist) -> Result<Membership> {
+    fn plan(view: &MembershipView, servers: &AddServers) -> Result<Membership> {
         let mut ids = 90..;
         match view.plan_servers(servers, &mut || ids.next().unwrap())? {
             (90, Plan::Replace(membership)) => Ok(membership),
@@ -490,7 +495,7 @@ mod tests {
         }
     }
 
-    fn refused(view: &MembershipView, servers: &Enlist) -> Option<String> {
+    fn refused(view: &MembershipView, servers: &AddServers) -> Option<String> {
         match plan(view, servers) {
             Ok(_) => None,
             Err(Error::Ineligible { reason, .. }) => Some(reason),
@@ -499,7 +504,7 @@ mod tests {
     }
 
     /// The view after adding `servers`, with the statuses in `new`.
-    fn after(mut view: MembershipView, servers: &Enlist, new: &[MemberStatus]) -> MembershipView {
+    fn after(mut view: MembershipView, servers: &AddServers, new: &[MemberStatus]) -> MembershipView {
         view.membership = plan(&view, servers).unwrap();
         view.members.extend((90..).zip(new.iter().cloned()));
         view
@@ -517,7 +522,7 @@ mod tests {
     #[test]
     fn ineligible_servers_are_refused_with_a_reason() {
         use reason::*;
-        let alive = Enlist { even_alive: true, ..servers(&[9], &[3]) };
+        let alive = AddServers { even_alive: true, ..servers(&[9], &[3]) };
         for (n, but, change, outcome) in [
             (1, &[][..], servers(&[8, 9], &[]), None),
             (1, &[], servers(&[9], &[]), Some(SERVER_COUNT)),
@@ -539,7 +544,7 @@ mod tests {
             (3, &[(3, DOWN)], servers(&[9], &[4]), Some(NOT_A_SERVER)),
             (3, &[(3, DOWN), (2, DOWN)], servers(&[9], &[3]), Some(QUORUM_AT_RISK)),
             (4, &[(3, DOWN), (4, LEARNER)], servers(&[9], &[4]), Some(NOT_A_SERVER)),
-            (1, &[], Enlist { even_alive: true, ..servers(&[9], &[1]) }, None),
+            (1, &[], AddServers { even_alive: true, ..servers(&[9], &[1]) }, None),
             (1, &[], servers(&[9], &[1]), Some(STILL_ALIVE)),
         ] {
             assert_eq!(refused(&view(n, but), &change).as_deref(), outcome, "{n} {but:?} {change:?}");
@@ -585,8 +590,8 @@ mod tests {
     fn server_votes_before_it_has_the_log_only_for_a_dead_voter_or_a_vacancy() {
         let empty = MemberStatus { matched: 0, ..LEARNER };
         let is_promoted =
-            |before, change: &Enlist, new| matches!(after(before, change, &[new]).added_servers_step(), Some(Step::Promote(_)));
-        let replace = Enlist { even_alive: true, ..servers(&[9], &[3]) };
+            |before, change: &AddServers, new| matches!(after(before, change, &[new]).added_servers_step(), Some(Step::Promote(_)));
+        let replace = AddServers { even_alive: true, ..servers(&[9], &[3]) };
         assert!(is_promoted(view(3, &[(3, DOWN)]), &replace, empty.clone()));
         assert!(is_promoted(view(2, &[]), &servers(&[9], &[]), empty.clone()));
         assert!(!is_promoted(view(3, &[]), &replace, empty.clone()));
@@ -600,7 +605,7 @@ mod tests {
             let mut members = view.nodes();
             members.entry(3).and_modify(|member| member.node = node(9));
             view.membership = Membership::new(vec![view.voters()], members).unwrap();
-            assert_eq!(refused(&view, &Enlist { even_alive: true, ..servers(&[9], &[3]) }).as_deref(), outcome);
+            assert_eq!(refused(&view, &AddServers { even_alive: true, ..servers(&[9], &[3]) }).as_deref(), outcome);
         }
     }
 

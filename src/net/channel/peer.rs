@@ -26,8 +26,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use http::uri::PathAndQuery;
+use prost::Message;
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Response, Status};
+use tonic::client::Grpc;
+use tonic::{Code, Request, Response, Status};
+use tonic_prost::ProstCodec;
 
 use super::ChannelConnector;
 use super::transport::{self, PeerTransport};
@@ -100,6 +104,20 @@ impl PeerChannel {
             Err(_) => self.state = ConnectionState::Closed,
         }
         response.map(Response::into_inner)
+    }
+
+    /// Makes a [call](Self::call) to the gRPC method at `path`. Each of its two messages may have `bytes_max` bytes.
+    pub async fn unary<Q, R>(&mut self, path: &'static str, request: Request<Q>, bytes_max: usize, limit: Duration) -> Result<R, Status>
+    where
+        Q: Message + 'static,
+        R: Message + Default + 'static,
+    {
+        let send = |transport: PeerTransport| async move {
+            let mut client = Grpc::new(transport).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max);
+            client.ready().await.map_err(|err| Status::unavailable(err.to_string()))?;
+            client.unary(request, PathAndQuery::from_static(path), ProstCodec::default()).await
+        };
+        self.call(limit, send).await
     }
 }
 

@@ -11,11 +11,9 @@
 use std::time::Duration;
 
 use http::HeaderMap;
-use http::uri::PathAndQuery;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
-use tonic_prost::ProstCodec;
 
 use super::{CallError, MESSAGE_BYTES_MAX, Method, Request, decode_response};
 use crate::net::channel::ChannelConnector;
@@ -99,12 +97,7 @@ pub(super) async fn call_encoded(
     let mut request = tonic::Request::new(message);
     *request.metadata_mut() = MetadataMap::from_headers(hello.map(to_headers).unwrap_or_default());
     request.set_timeout(limit);
-    let response = channel.call(limit, |transport| async move {
-        let client = tonic::client::Grpc::new(transport);
-        let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        client.ready().await.map_err(|err| Status::unavailable(err.to_string()))?;
-        client.unary(request, PathAndQuery::from_static(method.path()), ProstCodec::default()).await
-    });
+    let response = channel.unary(method.path(), request, MESSAGE_BYTES_MAX, limit);
     // Only `FailedPrecondition`, with which the peer port refuses a caller, proves that the call had no effect.
     response.await.map_err(|status| match status.code() {
         Code::FailedPrecondition => CallError::Unserved(status),

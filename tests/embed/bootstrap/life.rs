@@ -220,8 +220,8 @@ impl World {
         view.as_of += 1;
         let (Some(added), known) = (added, view.clone()) else { return };
         let grant = PromotionGrant { member: known.as_of, cluster: 1, since: known.as_of };
-        let response = self.step(added, |node| node.handle_request(&NodeRequest::Enlist { known, grant }));
-        assert!(matches!(response, Some(NodeResponse::Enlisted { .. })), "{response:?} after {:?}", self.path);
+        let response = self.step(added, |node| node.handle_request(&NodeRequest::Promote { known, grant }));
+        assert!(matches!(response, Some(NodeResponse::Promoted { .. })), "{response:?} after {:?}", self.path);
         self.restart(case, added);
         self.step(added, PaxosNode::votes);
     }
@@ -254,7 +254,7 @@ fn case(listed: usize, unlisted: usize, servers: usize, [attempts, changes, wipe
 
 fn cases() -> Vec<Case> {
     let mut cases = vec![case(1, 2, 1, [2, 3, 2, 1]), case(2, 1, 1, [2, 1, 2, 0])];
-    if std::env::var_os("FOUNDING_DEEP").is_some() {
+    if std::env::var_os("BOOTSTRAP_DEEP").is_some() {
         cases.extend([case(2, 2, 1, [2, 2, 2, 1]), case(3, 1, 3, [2, 1, 3, 0])]);
     }
     cases

@@ -217,7 +217,7 @@ fn check_promotion(node: &PaxosNode) {
         let decision = Decision { cluster: theirs, founders: vec![who.clone()] };
         let known = ClusterView { decision, servers: vec![who], as_of: u64::MAX };
         let (mut asked, ask) =
-            (node.clone(), NodeRequest::Enlist { known, grant: PromotionGrant { member: 1, cluster: 1, since: u64::MAX } });
+            (node.clone(), NodeRequest::Promote { known, grant: PromotionGrant { member: 1, cluster: 1, since: u64::MAX } });
         let effects = asked.handle_request(&ask);
         if Some(theirs) != cluster {
             assert!(matches!(effects[..], [Effect::Answer(_)]) && asked.state() == node.state(), "{node:?} does {effects:?}");
@@ -286,7 +286,7 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
     Ok((visited.len(), bootstrapped))
 }
 
-/// No case may yield two clusters. Cases that take minutes run only if `FOUNDING_DEEP` is set.
+/// No case may yield two clusters. Cases that take minutes run only if `BOOTSTRAP_DEEP` is set.
 #[test]
 #[ignore = "slow"]
 fn model_never_bootstraps_twice() {
@@ -300,7 +300,7 @@ fn model_never_bootstraps_twice() {
         gossip,
     };
     let mut cases = vec![case(1, 1, &[3][..], 2, 0, true), case(2, 1, &[1, 1], 0, 1, true), case(3, 3, &[1, 1], 0, 0, false)];
-    if std::env::var_os("FOUNDING_DEEP").is_some() {
+    if std::env::var_os("BOOTSTRAP_DEEP").is_some() {
         cases.extend([
             case(2, 1, &[2, 1], 1, 0, true),
             case(2, 1, &[2, 1], 1, 1, false),

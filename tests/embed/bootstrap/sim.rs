@@ -190,7 +190,7 @@ impl Sim {
                 self.machines[at].role.get_or_insert(*role);
             }
             // This simulation promotes and removes no nodes.
-            NodeState::Enlisted { .. } | NodeState::Removed { .. } => {}
+            NodeState::Promoted { .. } | NodeState::Removed { .. } => {}
         }
         self.machines[at].disk = Some(state);
     }
@@ -329,7 +329,7 @@ pub fn run(seed: u64) -> Outcome {
 #[test]
 #[ignore = "slow"]
 fn seeds_bootstrap_one_cluster() {
-    let seeds = setting("FOUNDING_SEEDS").unwrap_or(2_000);
+    let seeds = setting("BOOTSTRAP_SEEDS").unwrap_or(2_000);
     let began = std::time::Instant::now();
     let (mut wiped, mut saves, mut crashes, mut took, mut failed) = (0, 0, 0, Vec::new(), 0);
     let mut by_size = [0; 6];
@@ -337,7 +337,7 @@ fn seeds_bootstrap_one_cluster() {
         let outcome = run(seed);
         if let Some(violation) = &outcome.violation {
             failed += 1;
-            println!("seed {seed}: {violation}\n  FOUNDING_SEED={seed} cargo test --test embed bootstrap::sim::one_seed -- --nocapture");
+            println!("seed {seed}: {violation}\n  BOOTSTRAP_SEED={seed} cargo test --test embed bootstrap::sim::one_seed -- --nocapture");
         }
         wiped += u64::from(outcome.wiped);
         saves += outcome.saves;
@@ -358,7 +358,7 @@ fn seeds_bootstrap_one_cluster() {
 /// Replays one seed and prints its trace.
 #[test]
 fn one_seed() {
-    let seed = setting("FOUNDING_SEED").unwrap_or(7);
+    let seed = setting("BOOTSTRAP_SEED").unwrap_or(7);
     let outcome = run(seed);
     println!("{}", outcome.trace);
     assert_eq!(outcome.violation, None, "seed {seed}");

@@ -1,4 +1,4 @@
-//! TLS from a token: refused nodes, rotation, credentials, and migration from plain text and from an earlier release.
+//! TLS from a token: refused nodes, rotation, credentials, and migration from plain text.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Answers the requests of other nodes: as a Paxos acceptor while the cluster is being founded, and with this node's cluster afterwards.
 //!
-//! A node is *unbound* until it belongs to a cluster, and *bound* from then on. `Enlisted` is a bound client that was promoted to a server
-//! by an `Enlist` request. The Paxos value, a *decision*, is the id of a new cluster with its founders. `known` is a node's view of its
-//! cluster.
+//! A node is *unbound* until it belongs to a cluster, and *bound* from then on. The Paxos value, a *decision*, is the id of a new
+//! cluster with its founders. `known` is a node's view of its cluster.
 
 use super::proposer::ATTEMPT_TICKS;
 use super::{Ballot, Decision, Effect, NodeRequest, NodeResponse, NodeState, PaxosNode};
@@ -13,10 +12,10 @@ impl PaxosNode {
         let who = self.me.node;
         match &self.state {
             NodeState::Removed { .. } => vec![Effect::Answer(NodeResponse::Removed { who })],
-            NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => match request {
-                // `Present` asks for this node's identity, its standing (server, client or enlisted), and its view of the cluster.
+            NodeState::Bound { known, .. } | NodeState::Promoted { known, .. } => match request {
+                // `Present` asks for this node's identity, its standing (server, client or promoted), and its view of the cluster.
                 NodeRequest::Present { .. } => self.present_member(),
-                NodeRequest::Enlist { known, grant } => self.promote(known, grant),
+                NodeRequest::Promote { known, grant } => self.promote(known, grant),
                 // Any other request is answered with this node's cluster. If the request announces a different cluster, a conflict is
                 // reported too.
                 _ => {
@@ -31,9 +30,9 @@ impl PaxosNode {
                 }
             },
             NodeState::Unbound(unbound) => match request {
-                // `Hello` and `Present` ask for this node's state. `Enlist` and `Order` (a change of the membership) are declined, because
+                // `Hello` and `Present` ask for this node's state. `Promote` and `Order` (a change of the membership) are declined, because
                 // they need a node that belongs to a cluster.
-                NodeRequest::Hello | NodeRequest::Present { .. } | NodeRequest::Enlist { .. } | NodeRequest::Order { .. } => {
+                NodeRequest::Hello | NodeRequest::Present { .. } | NodeRequest::Promote { .. } | NodeRequest::Order { .. } => {
                     vec![self.present_unbound()]
                 }
                 // Decline if the proposer has another JOIN list, or if this node may not support the ballot: for example, it knows of an

@@ -21,7 +21,7 @@ pub enum NodeRequest {
     /// and its own identity and address.
     Present { from: Option<(u128, NodeInfo)> },
     /// Promotes the receiver: it becomes a server at its next start. Sent by servers.
-    Enlist { known: ClusterView, grant: PromotionGrant },
+    Promote { known: ClusterView, grant: PromotionGrant },
     /// Asks a server to change the membership; the server responds when the change is done. The `ticket` is a single-use value from the
     /// server's last [`NodeResponse::Present`], which keeps the request from being replayed.
     Order { ticket: u128, order: MembershipChange },
@@ -39,14 +39,14 @@ pub enum NodeResponse {
     Accepted { who: NodeId, ballot: Ballot },
     /// Rejects the `Prepare` or `Accept` of `ballot`, because the node has promised to take part in no ballot below `promised`.
     Refused { who: NodeId, ballot: Ballot, promised: Ballot },
-    /// The node belongs to a cluster. Sent in response to any request to bootstrap another cluster, and to refuse an `Enlist`.
+    /// The node belongs to a cluster. Sent in response to any request to bootstrap another cluster, and to refuse a `Promote`.
     Bound { who: NodeId, known: ClusterView },
     /// An operator has removed the node. Sent in response to every request.
     Removed { who: NodeId },
     /// Response to `Present`, from a node that belongs to a cluster. The ticket is valid for the next `Order`.
     Present { who: NodeInfo, standing: NodeStanding, known: ClusterView, ticket: u128 },
-    /// Response to `Enlist`: the promotion is on disk.
-    Enlisted { who: NodeId },
+    /// Response to `Promote`: the promotion is on disk.
+    Promoted { who: NodeId },
     /// Response to `Order`.
     Ordered { who: NodeId, outcome: Result<(), Refusal> },
 }
@@ -60,7 +60,7 @@ impl NodeResponse {
             | NodeResponse::Refused { who, .. }
             | NodeResponse::Bound { who, .. }
             | NodeResponse::Removed { who }
-            | NodeResponse::Enlisted { who }
+            | NodeResponse::Promoted { who }
             | NodeResponse::Ordered { who, .. } => *who,
         }
     }

@@ -2,11 +2,9 @@
 //! it runs as a server, at first without a vote. Once it is a voter, it stores its new role.
 //!
 //! ```text
-//! client --Enlist{member 7}--> on disk: promoted as 7 --next start--> a server without a vote --it votes--> on disk: a server
+//! client --Promote{member 7}--> on disk: promoted as 7 --next start--> a server without a vote --it votes--> on disk: a server
 //!                                                     `-- member 7 was removed meanwhile --> a client again
 //! ```
-//!
-//! Variants, messages and `kv-state.json` say *enlist* for promote, as release 0.1.0 did.
 //!
 //! # Invariants
 //! - Promotion neither bootstraps nor joins a cluster. A node refuses promotion if it has no cluster or belongs to a different cluster.
@@ -20,7 +18,7 @@ impl PaxosNode {
     /// The membership granted to this node, if it was promoted.
     pub fn promotion(&self) -> Option<&PromotionGrant> {
         match &self.state {
-            NodeState::Enlisted { grant, .. } => Some(grant),
+            NodeState::Promoted { grant, .. } => Some(grant),
             _ => None,
         }
     }
@@ -35,7 +33,7 @@ impl PaxosNode {
         let Some((role, known)) = self.bound() else { return Vec::new() };
         let standing = match role {
             Role::Server => NodeStanding::Server,
-            Role::Client if self.promotion().is_some() => NodeStanding::Enlisted,
+            Role::Client if self.promotion().is_some() => NodeStanding::Promoted,
             Role::Client => NodeStanding::Client,
         };
         // The ticket is a random value that keeps a membership change (`Order`) from being replayed. This logic must be deterministic, so
@@ -53,7 +51,7 @@ impl PaxosNode {
 
         // A repeated request: the promotion is already on disk.
         if is_same_cluster && before.is_some_and(|before| before.member == promotion.member) {
-            return vec![Effect::Answer(NodeResponse::Enlisted { who })];
+            return vec![Effect::Answer(NodeResponse::Promoted { who })];
         }
 
         // `since` is the Raft log index of a promotion.
@@ -65,14 +63,14 @@ impl PaxosNode {
 
         // Store the newer of the two views, but do not adopt a view without servers.
         let newer = if ours.as_of < theirs.as_of && !theirs.servers.is_empty() { theirs } else { ours };
-        self.state = NodeState::Enlisted { known: newer.clone(), grant: promotion.clone() };
-        vec![Effect::Save(self.state.clone()), Effect::Answer(NodeResponse::Enlisted { who })]
+        self.state = NodeState::Promoted { known: newer.clone(), grant: promotion.clone() };
+        vec![Effect::Save(self.state.clone()), Effect::Answer(NodeResponse::Promoted { who })]
     }
 
     /// Records that this promoted node has become a voter, and so an ordinary server. Does nothing unless the node has restarted since its
     /// promotion.
     pub fn votes(&mut self) -> Vec<Effect> {
-        let NodeState::Enlisted { known, .. } = &self.state else { return Vec::new() };
+        let NodeState::Promoted { known, .. } = &self.state else { return Vec::new() };
         if !self.serves {
             return Vec::new();
         }
@@ -94,8 +92,8 @@ mod tests {
         PaxosNode::new(node_info(4), JoinList::new(vec!["10.0.0.1:5707".into()], 1), state)
     }
 
-    fn enlist(cluster: u128, member: u64, since: u64) -> NodeRequest {
-        NodeRequest::Enlist { known: known(cluster, since), grant: PromotionGrant { member, cluster: 9, since } }
+    fn promote(cluster: u128, member: u64, since: u64) -> NodeRequest {
+        NodeRequest::Promote { known: known(cluster, since), grant: PromotionGrant { member, cluster: 9, since } }
     }
 
     fn client() -> NodeState {
@@ -112,11 +110,11 @@ mod tests {
     #[test]
     fn promoted_client_is_server_after_restart() {
         let mut node = begin(client());
-        let effects = node.handle_request(&enlist(7, 70, 5));
+        let effects = node.handle_request(&promote(7, 70, 5));
         // The promotion is saved before the response is sent.
-        assert!(matches!(&effects[..], [Effect::Save(_), Effect::Answer(NodeResponse::Enlisted { .. })]), "{effects:?}");
+        assert!(matches!(&effects[..], [Effect::Save(_), Effect::Answer(NodeResponse::Promoted { .. })]), "{effects:?}");
         assert!(node.bound().unwrap().0 == Role::Client && !node.serves() && node.bound().unwrap().1.as_of == 5);
-        assert!(saved(&node.handle_request(&enlist(7, 70, 6))).is_none());
+        assert!(saved(&node.handle_request(&promote(7, 70, 6))).is_none());
         let state = node.state().clone();
         let mut node = begin(state.clone());
         assert!(node.bound().unwrap().0 == Role::Server && node.serves());
@@ -125,24 +123,24 @@ mod tests {
         // A promoted node that was removed is a client again, and can be promoted again.
         let mut node = begin(state);
         assert_eq!(saved(&node.removed()), Some(&NodeState::Bound { role: Role::Client, known: known(7, 5) }));
-        assert!(saved(&node.handle_request(&enlist(7, 71, 8))).is_some());
+        assert!(saved(&node.handle_request(&promote(7, 71, 8))).is_some());
         // A server that was removed cannot be promoted.
         let mut node = begin(NodeState::Bound { role: Role::Server, known: known(7, 5) });
         assert_eq!(saved(&node.removed()), Some(&NodeState::Removed { cluster: 7 }));
-        assert!(saved(&node.handle_request(&enlist(7, 72, 9))).is_none());
+        assert!(saved(&node.handle_request(&promote(7, 72, 9))).is_none());
     }
 
     #[test]
     fn only_clients_of_the_cluster_are_promoted() {
         let unbound = NodeState::Unbound(Unbound::default());
         let server = NodeState::Bound { role: Role::Server, known: known(7, 1) };
-        let enlisted = NodeState::Enlisted { known: known(7, 6), grant: PromotionGrant { member: 70, cluster: 9, since: 6 } };
+        let promoted = NodeState::Promoted { known: known(7, 6), grant: PromotionGrant { member: 70, cluster: 9, since: 6 } };
         for (state, ask) in [
-            (unbound, enlist(7, 70, 5)),
-            (server, enlist(7, 70, 5)),
-            (client(), enlist(8, 70, 5)),
+            (unbound, promote(7, 70, 5)),
+            (server, promote(7, 70, 5)),
+            (client(), promote(8, 70, 5)),
             // The node runs as another member, which has to be removed first.
-            (enlisted, enlist(7, 71, 9)),
+            (promoted, promote(7, 71, 9)),
         ] {
             let mut node = begin(state.clone());
             let before = node.state().clone();
@@ -155,9 +153,9 @@ mod tests {
         }
         // Until the node's next start, an older promotion is ignored and a newer promotion takes effect.
         let mut node = begin(client());
-        node.handle_request(&enlist(7, 70, 5));
-        assert!(saved(&node.handle_request(&enlist(7, 69, 5))).is_none() && saved(&node.handle_request(&enlist(7, 68, 4))).is_none());
-        assert!(saved(&node.handle_request(&enlist(7, 71, 6))).is_some());
+        node.handle_request(&promote(7, 70, 5));
+        assert!(saved(&node.handle_request(&promote(7, 69, 5))).is_none() && saved(&node.handle_request(&promote(7, 68, 4))).is_none());
+        assert!(saved(&node.handle_request(&promote(7, 71, 6))).is_some());
         assert_eq!(node.promotion().unwrap().member, 71);
     }
 
@@ -167,12 +165,12 @@ mod tests {
             [Effect::Answer(NodeResponse::Present { who, standing, known, .. })] => Some((who.node, *standing, known.decision.cluster)),
             _ => None,
         };
-        let enlisted = || NodeState::Enlisted { known: known(7, 6), grant: PromotionGrant { member: 70, cluster: 9, since: 6 } };
+        let promoted = || NodeState::Promoted { known: known(7, 6), grant: PromotionGrant { member: 70, cluster: 9, since: 6 } };
         let mut meanwhile = begin(client());
-        meanwhile.handle_request(&enlist(7, 70, 5));
+        meanwhile.handle_request(&promote(7, 70, 5));
         assert_eq!(present(begin(client())), Some((NodeId(4), NodeStanding::Client, 7)));
-        assert_eq!(present(meanwhile), Some((NodeId(4), NodeStanding::Enlisted, 7)));
-        assert_eq!(present(begin(enlisted())), Some((NodeId(4), NodeStanding::Server, 7)));
+        assert_eq!(present(meanwhile), Some((NodeId(4), NodeStanding::Promoted, 7)));
+        assert_eq!(present(begin(promoted())), Some((NodeId(4), NodeStanding::Server, 7)));
         assert_eq!(present(begin(NodeState::Removed { cluster: 7 })), None);
     }
 }

@@ -103,7 +103,7 @@ pub enum NodeStanding {
     /// A client.
     Client,
     /// A client that was promoted, and becomes a server at its next start.
-    Enlisted,
+    Promoted,
     /// A server.
     Server,
 }
@@ -150,7 +150,7 @@ pub enum NodeState {
     /// The node belongs to the cluster `known`.
     Bound { role: Role, known: ClusterView },
     /// A client that was promoted. It becomes a server at its next start, and does not vote until it has the data.
-    Enlisted { known: ClusterView, grant: PromotionGrant },
+    Promoted { known: ClusterView, grant: PromotionGrant },
     /// A node that an operator has removed. It no longer participates.
     Removed { cluster: u128 },
 }
@@ -159,7 +159,7 @@ impl NodeState {
     /// The cluster that the node belongs to.
     pub fn known(&self) -> Option<&ClusterView> {
         match self {
-            NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => Some(known),
+            NodeState::Bound { known, .. } | NodeState::Promoted { known, .. } => Some(known),
             _ => None,
         }
     }

@@ -19,9 +19,6 @@ use crate::net::channel::transport::{PeerTransport, SimulatedCall, SimulatedConn
 use crate::net::peer::{MESSAGE_BYTES_MAX, Method};
 use crate::util::checksum::crc32c;
 
-/// The path of the bootstrap messages between embedded nodes, which the node handles and not its member.
-const NODE_PATH: &str = "/quorate.founding.Founding/Say";
-
 /// A connection from one member to one process of another member. It does not survive a restart of that member.
 struct Connection {
     cluster: Weak<Cluster>,
@@ -52,7 +49,7 @@ impl SimulatedConnection for Connection {
 
 /// Passes a call to the node or the member on a host. Returns its task, and the token that is cancelled when its process terminates.
 fn dispatch(cluster: &Cluster, to: usize, call: SimulatedCall) -> Option<(JoinHandle<Result<Bytes, Status>>, CancellationToken)> {
-    if call.path == NODE_PATH {
+    if call.path == crate::api::peer::BOOTSTRAP_CALL {
         let (node, process, terminated) = cluster.open_node(to)?;
         return Some((tokio::spawn(process.enter(node.serve(call.message))), terminated));
     }
@@ -69,7 +66,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
     let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
     // The messages of nodes contain nonces, and those of standalone members name files. Both vary between runs with the same seed, so
     // their checksums stay out of the trace.
-    let varies = call.path == NODE_PATH || call.path == peer::STANDALONE_CALL;
+    let varies = call.path == crate::api::peer::BOOTSTRAP_CALL || call.path == peer::STANDALONE_CALL;
     let sum = |bytes: &[u8]| if varies { 0 } else { crc32c(bytes) };
     cluster.note(&format!("{from}->{to} {method} {:x}", sum(&call.message)));
     if let Some(method) = Method::from_path(&call.path) {
