@@ -9,7 +9,10 @@
 //! - If the leader uses unary gRPC calls instead of peer streams, a heartbeat looks like any append, so the member catches up without
 //!   noticing the loss.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex};
+
+use tokio::sync::OwnedMutexGuard;
 
 use super::context::MemberContext;
 use crate::error::Result;
@@ -22,13 +25,13 @@ pub(super) struct LostEntries {
     /// The last lost entry, which the log has to reach again; `None` if no loss is recorded.
     required: Mutex<Option<LogId>>,
     /// Held while the file that records the loss is being updated.
-    file: tokio::sync::Mutex<()>,
+    file: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl LostEntries {
     pub fn new(ctx: Arc<MemberContext>) -> LostEntries {
         let required = ctx.options.lost_entries.map(|(term, index)| log_id(term, index));
-        LostEntries { ctx, required: Mutex::new(required), file: tokio::sync::Mutex::default() }
+        LostEntries { ctx, required: Mutex::new(required), file: Arc::default() }
     }
 
     /// Whether a log that ends at `last` (`None` if it is empty) lacks acknowledged entries. Always false if no loss is recorded.
@@ -44,7 +47,7 @@ impl LostEntries {
     /// Records that the log lacks an acknowledged entry. Call this before replying, because the reply makes the leader forget the
     /// acknowledgement.
     pub async fn record(&self, acknowledged: LogId) -> Result<()> {
-        let _file = self.file.lock().await;
+        let file = self.file.clone().lock_owned().await;
         let required = {
             let mut required = lock(&self.required);
             if required.is_none() {
@@ -57,7 +60,7 @@ impl LostEntries {
             *required = (*required).max(Some(acknowledged));
             *required
         };
-        self.store(required).await
+        self.store(file, required).await
     }
 
     /// Clears the record if the log on disk has caught up.
@@ -65,7 +68,7 @@ impl LostEntries {
         if !self.is_catching_up() {
             return;
         }
-        let _file = self.file.lock().await;
+        let file = self.file.clone().lock_owned().await;
         let durable = self.ctx.raft.watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
         if self.is_missing(durable) {
             return;
@@ -73,19 +76,28 @@ impl LostEntries {
 
         *lock(&self.required) = None;
         tracing::info!("this member has caught up with the entries that it had lost");
-        if let Err(err) = self.store(None).await {
+        if let Err(err) = self.store(file, None).await {
             tracing::warn!(error = %err, "failed to remove the record of lost entries");
         }
     }
 
     /// Verifies the record on the disk, and writes it again if it is damaged.
     pub async fn scrub(&self) -> Result<()> {
-        let _file = self.file.lock().await;
+        let file = self.file.clone().lock_owned().await;
         let Some(required) = *lock(&self.required) else { return Ok(()) };
-        self.ctx.with_dir(move |member| dir::scrub_lost_entries(member, (*required.leader_id, required.index))).await.map(drop)
+        self.update(file, move |member| dir::scrub_lost_entries(member, (*required.leader_id, required.index))).await
     }
 
-    async fn store(&self, required: Option<LogId>) -> Result<()> {
-        self.ctx.with_dir(move |member| dir::set_lost_entries(member, required.map(|id| (*id.leader_id, id.index)))).await.map(drop)
+    async fn store(&self, file: OwnedMutexGuard<()>, required: Option<LogId>) -> Result<()> {
+        self.update(file, move |member| dir::set_lost_entries(member, required.map(|id| (*id.leader_id, id.index)))).await
+    }
+
+    /// Runs `write` in a job that holds the lock, so that the write of a cancelled call cannot overlap the next one.
+    async fn update(&self, file: OwnedMutexGuard<()>, write: impl FnOnce(&Path) -> Result<()> + Send + 'static) -> Result<()> {
+        let job = move |member: &Path| {
+            let _file = file;
+            write(member)
+        };
+        self.ctx.with_dir(job).await.map(drop)
     }
 }

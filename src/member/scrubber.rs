@@ -31,7 +31,6 @@ use crate::member::background::BackgroundWriter;
 use crate::storage::files::HeldDir;
 use crate::storage::wal::LogCursor;
 use crate::storage::{ScrubCursor, dir, log_dir};
-use crate::util::sync::read;
 use crate::util::unix_time;
 
 /// The rate limit, at which a pass over 2 GiB takes about five minutes.
@@ -75,11 +74,6 @@ impl Scrubber {
 
     /// Begins a pass once per `interval`, or sooner in the cases that `RECHECK_INTERVAL` lists.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
-        // The `identity` file has two formats: it is *upgraded* once the member may hold users, so that releases without authentication
-        // refuse the directory. Note the format now, in case the file has to be written again. If it is already damaged, assume the
-        // upgraded format, which is the safe one.
-        let was_upgraded = !matches!(self.ctx.with_dir(dir::is_upgraded).await, Ok(Some(false)));
-
         let mut last_pass: Option<Instant> = None;
         loop {
             sleep(interval.min(RECHECK_INTERVAL)).await;
@@ -91,7 +85,7 @@ impl Scrubber {
             }
 
             let began = Instant::now();
-            match self.pass(was_upgraded).await {
+            match self.pass().await {
                 Ok(()) => {
                     last_pass = Some(began);
                     let now = unix_time::since_epoch(SystemTime::now());
@@ -105,18 +99,16 @@ impl Scrubber {
         }
     }
 
-    async fn pass(&self, was_upgraded: bool) -> Result<()> {
+    async fn pass(&self) -> Result<()> {
         // This result is returned last, so that a failure here does not keep the data from being verified.
-        let verified = self.scrub_small_files(was_upgraded).await;
+        let verified = self.scrub_small_files().await;
         // Verify the state first. A damaged log segment is purged in reliance on the state, so the state must be known to be intact.
         self.scrub_state().await?;
         self.scrub_log().await?;
         verified
     }
 
-    async fn scrub_small_files(&self, was_upgraded: bool) -> Result<()> {
-        // A running member upgrades its directory only for the first user or role. `is_unused` holds until the first such change.
-        let is_upgraded = was_upgraded || !read(&self.ctx.machine.auth).is_unused();
+    async fn scrub_small_files(&self) -> Result<()> {
         let identity = self.ctx.identity.clone();
         let wal_dir = self.wal_dir.clone();
         let peer_store = self.peer_store.clone();
@@ -125,7 +117,7 @@ impl Scrubber {
             // Fail if another disk has been mounted at the path since startup. Its files differ from this member's without being damaged.
             let wal = wal_dir.checked_path()?;
 
-            dir::scrub_identity(member, &identity, is_upgraded)?;
+            dir::scrub_identity(member, &identity)?;
             log_dir::scrub(member, wal, identity.as_log_owner())?;
             peer_store.map_or(Ok(()), |peers| peers.scrub())
         });

@@ -1,4 +1,4 @@
-//! Tests of a member's guards in a running cluster: against pauses, refusals by peers, earlier releases, and lost entries.
+//! Tests of a member's guards in a running cluster: against pauses, refusals by peers, and lost entries.
 
 use std::sync::mpsc;
 
@@ -368,33 +368,30 @@ async fn damaged_record_of_lost_entries_is_rewritten() {
     server.shutdown().await.unwrap();
 }
 
-/// Publishes whether the member `id` has declared its support for users.
-async fn publish_support(leader: &Member, id: u64, knows_users: bool) {
-    let attributes = MemberAttributes { knows_users, ..lock(&leader.machine.members).attributes(id).unwrap().clone() };
-    leader.proposer.propose_own(Command::of(Op::MemberAttributes(attributes))).await.unwrap();
+#[tokio::test]
+async fn first_roles_can_be_added_at_the_same_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_server(&dir).await;
+    let users = &server.member().users;
+    let add = |number| users.change(Caller::host(), Change::RoleAdd(AuthRoleAddRequest { name: format!("role {number}") }));
+    futures_util::future::try_join_all((0..50).map(add)).await.unwrap();
+    server.shutdown().await.unwrap();
+
+    start_server(&dir).await.shutdown().await.unwrap();
 }
 
 #[tokio::test]
-async fn first_change_to_users_needs_an_answer_from_each_undeclared_member() {
-    let (cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
-    let leader = members[0].clone();
-    let running = members[1].ctx.id();
-    let stopped = members[2].ctx.id();
-    drop(members);
-    cluster.stop_member(2).await.unwrap();
-    publish_support(&leader, running, false).await;
-    publish_support(&leader, stopped, false).await;
-    let add_role = async || leader.users.change(Caller::host(), Change::RoleAdd(AuthRoleAddRequest { name: "role".into() })).await;
-
-    let refused = add_role().await;
-    let Err(Error::Refused { code, message }) = &refused else { panic!("{refused:?}") };
-    assert_eq!(*code, tonic::Code::FailedPrecondition as i32);
-    assert!(message.starts_with(&format!("etcdserver: member {stopped:x} ")), "{message}");
-    assert!(message.contains("does not say whether its release has users and roles"), "{message}");
-    assert!(leader.auth().is_unused());
-
-    publish_support(&leader, stopped, true).await;
-    until("the role is added", async || add_role().await.is_ok()).await;
+async fn cancelled_record_of_lost_entries_does_not_disturb_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_server(&dir).await;
+    let lost = lost_entries::LostEntries::new(server.member().ctx.clone());
+    for index in (0..40).step_by(2) {
+        futures_util::FutureExt::now_or_never(lost.record(log_id(2, index)));
+        lost.record(log_id(2, index + 1)).await.unwrap();
+        assert_eq!(crate::storage::dir::lost_entries(server.member().dir().unwrap()).unwrap(), Some((2, index + 1)));
+    }
+    drop(lost);
+    server.shutdown().await.unwrap();
 }
 
 /// Enables authentication. Returns the login request of the user `root`.

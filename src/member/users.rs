@@ -7,7 +7,6 @@
 //!
 //! # Invariants
 //! - A password is hashed and verified here, on dedicated threads, and leaves this member only as a hash.
-//! - The first change to users is rejected until all members support users: see [`compat`].
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -33,8 +32,6 @@ use crate::state::auth::password::PasswordPool;
 use crate::state::auth::store::{AuthStore, has_no_password};
 use crate::state::auth::tokens::{self, ParsedToken};
 use crate::util::sync::read;
-
-mod compat;
 
 /// Why a caller could not be identified.
 pub(crate) enum Unidentified {
@@ -247,8 +244,6 @@ impl Users {
         // A cluster that has stopped its writes, because its history has diverged from that of another cluster, accepts no changes to users
         // either.
         self.ctx.controls.check_not_diverged()?;
-        // Before the first change, make sure that all members support users.
-        self.check_members().await?;
 
         // Replace the password with its hash, so that it never reaches the log.
         match &mut change {

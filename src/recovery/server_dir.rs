@@ -62,10 +62,10 @@ impl ServerDir {
     }
 
     /// The summary of the readable log, which takes its [timeline](crate::raft::timeline) from the verdict `file`, or else from the state.
-    /// `None` if the log is empty or unusable.
+    /// `None` if the log is empty or unusable. Calls for one directory must not overlap, because they may write its verdict file.
     pub(super) fn stored_summary(&self, file: &VerdictFile) -> Result<Option<LogSummary>> {
         let mut timeline = file.timeline.clone();
-        // Release 0.1.4 stored the timeline only in the state, which is costly to open. Cache it in the verdict file for the next call; a
+        // A directory may have its timeline only in the state, which is costly to open. Cache it in the verdict file for the next call; a
         // failed write is harmless.
         if timeline.is_none()
             && let Some(found) = self.timeline_in_state()?

@@ -73,6 +73,8 @@ impl Offer {
 pub(crate) struct Sources {
     pub(super) store: Option<BackupConfig>,
     list_set_aside: ListSetAside,
+    /// Held for [`ServerDir::stored_summary`] of the directories that were set aside.
+    summarizing: Arc<Mutex<()>>,
     /// The runtime that reads the store. A survey may arrive on the server's runtime, but must not read there: a hung store would keep the
     /// server from stopping.
     runtime: OnceLock<Handle>,
@@ -106,6 +108,7 @@ impl Sources {
         Sources {
             store,
             list_set_aside,
+            summarizing: Arc::default(),
             runtime: OnceLock::new(),
             reader: Default::default(),
             stored_clusters: Default::default(),
@@ -179,9 +182,8 @@ impl Sources {
         let ends = content.iter().flat_map(|content| content.ends.clone());
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 
-        let list_set_aside = self.list_set_aside.clone();
-        match environment::try_blocking(move || with_verdicts(list_set_aside()?)?.map(read_set_aside).collect::<Result<Vec<_>>>()).await {
-            Ok(set_aside) => offers.extend(set_aside.into_iter().flatten()),
+        match self.summarize_set_aside(read_set_aside).await {
+            Ok(set_aside) => offers.extend(set_aside),
             Err(err) => inventory.warnings.push(format!("failed to read the data that it has set aside: {err}")),
         }
         self.find_lost_suffixes().await;
@@ -265,16 +267,28 @@ impl Sources {
         lock(&self.state).damaged.remove(name);
     }
 
+    /// Collects what `summarize` finds in each directory that was set aside.
+    async fn summarize_set_aside<T: Send + 'static>(&self, summarize: fn(ServerDir, VerdictFile) -> Result<Option<T>>) -> Result<Vec<T>> {
+        let list_set_aside = self.list_set_aside.clone();
+        let summarizing = self.summarizing.clone();
+        let read = move || {
+            let _summarizing = lock(&summarizing);
+            with_verdicts(list_set_aside()?)?.filter_map(|(dir, file)| summarize(dir, file).transpose()).collect()
+        };
+        environment::try_blocking(read).await
+    }
+
     /// Looks for lost suffixes in the data that was set aside.
     pub async fn find_lost_suffixes(&self) {
-        let list_set_aside = self.list_set_aside.clone();
-        let suffix = |(dir, file): (ServerDir, VerdictFile)| {
+        let suffix = |dir: ServerDir, file: VerdictFile| {
+            if file.lost_writes.is_empty() {
+                return Ok(None);
+            }
             let without_log = || LogSummary::of_state(file.cluster_id, &file.timeline.clone().unwrap_or_default(), None, 0);
             let log_summary = dir.stored_summary(&file)?.unwrap_or_else(without_log);
-            Ok((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
+            Ok(Some((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display()))))
         };
-        let read = move || with_verdicts(list_set_aside()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect();
-        if let Ok(lost_suffixes) = environment::try_blocking(read).await {
+        if let Ok(lost_suffixes) = self.summarize_set_aside(suffix).await {
             lock(&self.state).lost_suffixes = lost_suffixes;
         }
     }
@@ -297,7 +311,7 @@ fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir
 
 /// The source that a set-aside server offers. `None` if its cluster has never had a leader, or was abandoned. A restored cluster is
 /// *abandoned* if the cluster that it was to replace still ran.
-fn read_set_aside((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
+fn read_set_aside(dir: ServerDir, file: VerdictFile) -> Result<Option<Offer>> {
     if !file.abandoned.is_empty() {
         return Ok(None);
     }

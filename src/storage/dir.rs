@@ -41,7 +41,7 @@
 //! # The incarnation
 //! A random number, generated when the directory is created. Members exchange their incarnations and store those of their peers. A member
 //! that returns with the same id but a new directory has lost its votes and acknowledged entries; its peers detect this by the changed
-//! incarnation. A directory from a release without incarnations is assigned an incarnation when its server next starts.
+//! incarnation. A directory without an incarnation is assigned one when its server next starts.
 //!
 //! # The peers file
 //! `peers` has a line for each other member, with its id and peer URLs, and a checksum line as above. A member with a damaged state reads
@@ -50,6 +50,7 @@
 //! # Invariants
 //! - A server takes the lock before it reads or writes any of the member's files. Only one server holds it at a time, in this process or
 //!   another.
+//! - `identity` is upgraded from format 1 when the directory is opened. While the member runs, only the scrubber writes it.
 //! - A directory written by another program or by a newer release is refused and not changed. An etcd data directory is converted by the
 //!   server before it is opened.
 
@@ -156,6 +157,10 @@ impl DataDir {
 
         let wal = absolute(&log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?)?;
         let log_lock = log_dir::lock(&member, &wal)?;
+
+        if let Some(identity) = &identity {
+            upgrade(&member, identity)?;
+        }
 
         // Interrupted snapshot transfers restart from the beginning.
         for (_, path) in list_with_prefix(&member, INCOMING)? {
@@ -353,15 +358,12 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
     bytes.map(|bytes| decode_identity(&path, &bytes)).transpose()
 }
 
-/// Verifies the identity in a `member` directory, bypassing the page cache, and writes it again if it is damaged. A damaged file does not
-/// reveal its format version, so the caller says whether the directory has been upgraded. If not, the new file has version 1, so that the
-/// first release can still open the directory.
+/// Verifies the identity in a `member` directory, bypassing the page cache, and writes it again if it is damaged.
 ///
 /// # Errors
 /// `Io`.
-pub(crate) fn scrub_identity(member: &Path, identity: &Identity, is_upgraded: bool) -> Result<()> {
-    let content = encode_identity_as(if is_upgraded { FORMAT_VERSION } else { 1 }, identity);
-    scrub_whole(member, IDENTITY, content.as_bytes(), |found| decode_identity(Path::new(IDENTITY), found).is_ok())
+pub(crate) fn scrub_identity(member: &Path, identity: &Identity) -> Result<()> {
+    scrub_whole(member, IDENTITY, encode_identity(identity).as_bytes(), |found| decode_identity(Path::new(IDENTITY), found).is_ok())
 }
 
 /// Verifies that the disk holds the result of [`set_peers`], and writes it again otherwise.
@@ -382,26 +384,17 @@ pub(crate) fn scrub_lost_entries(member: &Path, id: (u64, u64)) -> Result<()> {
     scrub_whole(member, LOST_ENTRIES, &content, |found| found == content)
 }
 
-/// Upgrades a `member` directory to this release's format, so that earlier releases refuse it.
-///
-/// # Errors
-/// As [`identity_in`]. The directory is then unchanged.
-pub(crate) fn upgrade(member: &Path) -> Result<()> {
-    match identity_in(member)? {
-        Some(identity) => write_whole(member, IDENTITY, encode_identity(&identity).as_bytes()),
-        // A simulated member has no identity file.
-        None => Ok(()),
-    }
-}
-
-/// Whether a `member` directory has this release's format already. True if there is no identity file, which leaves nothing to upgrade.
-///
-/// # Errors
-/// `Io`.
-pub(crate) fn is_upgraded(member: &Path) -> Result<bool> {
+/// Rewrites an `identity` of format 1, whose reader would serve the data without checking any user.
+fn upgrade(member: &Path, identity: &Identity) -> Result<()> {
     let path = member.join(IDENTITY);
-    let bytes = read_existing(&path).map_err(|err| Error::io("read", &path, err))?;
-    Ok(bytes.is_none_or(|bytes| bytes.starts_with(format!("quorate {FORMAT_VERSION}\n").as_bytes())))
+    if !fs::read(&path).map_err(|err| Error::io("read", &path, err))?.starts_with(b"quorate 1\n") {
+        return Ok(());
+    }
+    match write_whole(member, IDENTITY, encode_identity(identity).as_bytes()) {
+        // A member must start on a full disk, so that its keys can be deleted. The next start tries again.
+        Err(err) if err.is_disk_full() => Ok(()),
+        written => written,
+    }
 }
 
 /// The file for a snapshot that is being received.
@@ -426,14 +419,11 @@ fn damaged_states(member: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 fn encode_identity(identity: &Identity) -> String {
-    encode_identity_as(FORMAT_VERSION, identity)
-}
-
-fn encode_identity_as(version: u32, identity: &Identity) -> String {
     let Identity { cluster_id, member_id, name, joined, incarnation } = identity;
     let joined = if *joined { "joined yes\n" } else { "" };
     let incarnation = if *incarnation == 0 { String::new() } else { format!("incarnation {incarnation:016x}\n") };
-    with_checksum(format!("quorate {version}\ncluster {cluster_id:016x}\nmember {member_id:016x}\nname {name}\n{joined}{incarnation}"))
+    let ids = format!("cluster {cluster_id:016x}\nmember {member_id:016x}");
+    with_checksum(format!("quorate {FORMAT_VERSION}\n{ids}\nname {name}\n{joined}{incarnation}"))
 }
 
 /// The term and index that [`set_lost_entries`] has stored.
@@ -560,33 +550,28 @@ mod tests {
     }
 
     #[test]
-    fn version_1_directory_is_upgraded() {
+    fn identity_is_upgraded_once_when_the_directory_is_opened() {
+        use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
-        let mut open = DataDir::open(dir.path(), None).unwrap();
-        open.set_identity(sample()).unwrap();
-        let member = open.member().to_owned();
-        let path = open.member().join(IDENTITY);
-        drop(open);
-        let body = fs::read_to_string(&path).unwrap().replace("quorate 2", "quorate 1");
-        fs::write(&path, with_checksum(body.split_once("crc32c").unwrap().0.to_owned())).unwrap();
-        assert_eq!((identity_in(&member).unwrap(), is_upgraded(&member).unwrap()), (Some(sample()), false));
-        upgrade(&member).unwrap();
-        assert!(is_upgraded(&member).unwrap());
-        assert_eq!(identity_in(&member).unwrap(), Some(sample()));
+        DataDir::open(dir.path(), None).unwrap().set_identity(sample()).unwrap();
+        let path = dir.path().join("member").join(IDENTITY);
+        let current = fs::read_to_string(&path).unwrap();
+        fs::write(&path, with_checksum(current.replace("quorate 2", "quorate 1").split_once("crc32c").unwrap().0.to_owned())).unwrap();
+
+        assert_eq!(DataDir::open(dir.path(), None).unwrap().identity(), Some(&sample()));
+        assert_eq!(fs::read_to_string(&path).unwrap(), current);
+
+        let upgraded = fs::File::open(&path).unwrap();
+        DataDir::open(dir.path(), None).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().ino(), upgraded.metadata().unwrap().ino());
     }
 
     #[test]
-    fn damaged_identity_is_rewritten_in_its_format() {
+    fn damaged_identity_is_rewritten() {
         let dir = tempfile::tempdir().unwrap();
-        for was_upgraded in [false, true] {
-            fs::write(dir.path().join(IDENTITY), "damaged").unwrap();
-            scrub_identity(dir.path(), &sample(), was_upgraded).unwrap();
-            assert_eq!(identity_in(dir.path()).unwrap(), Some(sample()));
-            assert_eq!(is_upgraded(dir.path()).unwrap(), was_upgraded);
-        }
-
-        scrub_identity(dir.path(), &sample(), false).unwrap();
-        assert!(is_upgraded(dir.path()).unwrap(), "an intact file is left alone");
+        fs::write(dir.path().join(IDENTITY), "damaged").unwrap();
+        scrub_identity(dir.path(), &sample()).unwrap();
+        assert_eq!(identity_in(dir.path()).unwrap(), Some(sample()));
     }
 
     #[test]

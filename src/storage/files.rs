@@ -204,6 +204,9 @@ pub(crate) fn read_existing(path: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// Replaces a file atomically and durably: after a power cut it has its old content or the new one. If the call fails for [lack of a
 /// descriptor](Error::is_out_of_descriptors), the file is unchanged.
+///
+/// The temporary file has a fixed name, so that crashes leave at most one. Two calls for one file must therefore never overlap. A blocking
+/// job outlives a cancelled caller, so the job itself has to hold the lock that excludes other writers.
 pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> {
     write_whole_with(dir, name, |file| file.write_all(content))
 }

@@ -1,8 +1,7 @@
 //! The member list as applied from the log, the `Members` call between peers, and the publication of this member's name and client URLs.
 //!
-//! The `Members` call doubles as a general query. Its response also has the responder's applied index, clock, health, backup settings and
-//! supported features. Its request can announce that the first user account is about to be created, or that the responder is about to be
-//! removed.
+//! The `Members` call doubles as a general query. Its response also has the responder's applied index, clock, health and backup settings.
+//! Its request can announce that the responder is about to be removed.
 //!
 //! [`members`](ClusterMembership::members) returns the list with the index of its log entry. In the embedded mode, the message that
 //! promotes a client node to a server carries that index, so that the node can tell a newer promotion from an older one.
@@ -22,11 +21,10 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
 use crate::proto::peer::{ListedMember, MembersResponse};
 use crate::proto::stream::{BackupSetup, Condition, Lane, MembersRequest};
-use crate::util::member_ids::member_label;
-
 use crate::raft::voters::is_voter;
 use crate::storage::dir;
 use crate::telemetry::status::ServerAnswer;
+use crate::util::member_ids::member_label;
 use crate::util::sync::lock;
 
 /// How long a request for the latest member list waits for a leader before falling back to the local list.
@@ -66,12 +64,6 @@ impl ClusterMembership {
 
     /// Lists the members for another member, or for a node that is about to join.
     pub async fn serve_members(&self, request: MembersRequest) -> Result<MembersResponse> {
-        // The sender is about to create the first user. Mark the data directory, so that releases which would serve it without
-        // authentication refuse to open it.
-        if request.users_follow {
-            self.ctx.with_dir(dir::upgrade).await?;
-        }
-
         // The leader is about to remove this member, and waits for this response. Delay it until this member's calls in flight have
         // finished.
         if request.removal_follows {
@@ -152,16 +144,11 @@ impl ClusterMembership {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;
 
-        // `knows_users` says that this member supports authentication, and that its data directory is marked to keep older releases out. An
-        // in-memory member, for which `with_dir` returns `None`, needs no mark and publishes `true`. If the mark is absent or cannot be
-        // read, publish `false`. The other members then ask this member directly whether it supports users.
-        let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
         let name = self.ctx.identity.name.clone();
         let incarnation = self.ctx.identity.incarnation;
-        let own = MemberAttributes { id, name, client_urls, incarnation, knows_users };
+        let own = MemberAttributes { id, name, client_urls, incarnation, knows_users: true };
 
         let mut metrics = self.ctx.raft.metrics();
-        let mut is_proposed = false;
         loop {
             let membership = machine.applied().membership;
             let votes = is_voter(membership.membership(), id);
@@ -176,22 +163,15 @@ impl ClusterMembership {
                 continue;
             }
 
-            // A leader that runs an earlier release drops the `knows_users` field. So after one proposal, ignore that field, or this loop
-            // would never end. The other members then ask this member directly.
-            let matches_otherwise = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
-            let is_published = |known: &MemberAttributes| *known == own || (is_proposed && matches_otherwise(known));
-            if lock(&machine.members).attributes(id).is_some_and(is_published) {
+            if lock(&machine.members).attributes(id) == Some(&own) {
                 tracing::info!(name = own.name, client_urls = ?own.client_urls, "published local member to cluster");
                 return;
             }
 
             let command = Command::of(Op::MemberAttributes(own.clone()));
-            match self.proposer.propose_own(command).await {
-                Ok(_) => is_proposed = true,
-                Err(err) => {
-                    tracing::debug!(error = %err, "failed to publish this member");
-                    tokio::time::sleep(PUBLISH_RETRY).await;
-                }
+            if let Err(err) = self.proposer.propose_own(command).await {
+                tracing::debug!(error = %err, "failed to publish this member");
+                tokio::time::sleep(PUBLISH_RETRY).await;
             }
         }
     }
