@@ -422,20 +422,6 @@ impl Member {
         self.machine.store()
     }
 
-    /// Whether all peers rewrite queue keys. `None` if no peer has said no, but some have yet to answer a ping.
-    ///
-    /// `client/queue` asks this before it retries deleting the *queue key* of a cancelled Lock or Campaign call. That key holds the
-    /// client's place in the queue, and the client may have called again at a peer since, and be using the same key. A peer of release
-    /// 0.1.7 or later rewrites the key in that case, which makes the late deletion skip it. With an earlier peer, the key would be lost.
-    pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
-        let membership = self.machine.applied().membership;
-        let answers = lock(&self.ctx.rewrites_queue_keys);
-        if answers.values().any(|rewrites| !rewrites) {
-            return Some(false);
-        }
-        membership.nodes().all(|(id, _)| *id == self.ctx.id() || answers.contains_key(id)).then_some(true)
-    }
-
     pub fn counters(&self) -> &Counters {
         &self.machine.counters
     }

@@ -119,7 +119,7 @@ pub(crate) mod standalone {
     tonic::include_proto!("quorate.standalone");
 }
 
-/// The messages that manage a stream between members, and the extended forms of some messages in [`peer`].
+/// The messages that manage a stream between members.
 #[allow(clippy::all, clippy::pedantic)]
 pub(crate) mod stream {
     tonic::include_proto!("quorate.stream");
@@ -131,7 +131,6 @@ pub(crate) mod node {
     tonic::include_proto!("quorate.node");
 }
 
-mod compat;
 mod divergence;
 mod problem;
 mod raw;

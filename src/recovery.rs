@@ -61,10 +61,9 @@
 //! - The *lost suffix* is the last writes before a disaster, whose loss an operator has accepted. Suppose that old servers take further
 //!   writes after a recovery, and then restart. Writes carry no timestamps, and a server knows only whether it has received one since its
 //!   process started. So after the restart, those further writes may be mistaken for the lost suffix. They are then set aside and reported.
-//! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;
-mod compat;
+mod assumed;
 pub(crate) mod confirm;
 pub(crate) mod driver;
 #[cfg(test)]

@@ -16,7 +16,6 @@ use http::HeaderMap;
 use crate::config::{ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
-use crate::net::peer::unary::CLUSTER;
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, HashResponse,
     MoveLeaderRequest, SnapshotResponse, StatusResponse,
@@ -130,9 +129,8 @@ impl Api {
     pub(super) async fn snapshot(&self, caller: &Caller, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
         self.check_admin(caller)?;
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
-        // This crate's clients get the backup format. Nodes of release 0.1.0 lack the backup header, and are recognized by the header that
-        // names their cluster.
-        let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
+        // This crate's clients get the backup format.
+        let is_backup = headers.contains_key(BACKUP);
         // The previous etcd release accepts only snapshots with its own storage version. Enabling a downgrade selects that version.
         let downgrade = self.downgrade_info();
         let version = if downgrade.enabled && !is_backup { downgrade.target_version } else { STORAGE_VERSION.into() };

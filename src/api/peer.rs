@@ -95,7 +95,8 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
     let log = LogLimiter::default();
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
         let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
-            .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)));
+            .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)))
+            .and_then(|()| check_release(&called, headers));
         // `log.admit` returns `None` to suppress the log line, and otherwise the number of lines suppressed since the last one.
         if let Err(status) = &checked
             && let Some(unreported) = log.admit()
@@ -123,6 +124,12 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
         Some(handler) => add_bootstrap(router, handler),
         None => router,
     }
+}
+
+/// Refuses a unary call from a member whose link has found its release too old.
+fn check_release(member: &Member, headers: &HeaderMap) -> Result<(), Status> {
+    let link = unary::from_headers(headers)?.and_then(|hello| member.transport().get(hello.from));
+    link.map_or(Ok(()), |link| Ok(link.checked_release()?))
 }
 
 /// Counts a request from another member. Returns that member's metrics; `None` if the caller sent no ids, or is not a known member.

@@ -8,7 +8,6 @@
 //!
 //! # Caveats
 //! - With only a schedule the stores are not compared: each server may have a directory of its own.
-//! - Servers of release 0.1.4 and earlier publish nothing, and are left out.
 
 use std::pin::pin;
 use std::sync::Mutex;

@@ -117,8 +117,8 @@ fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
 /// The chain from a backup to the end of its timeline. Refuses a chain that ends earlier.
 pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, Refusal> {
     let chain = catalog.chain(base);
-    // The chain is complete if it reaches the end of its timeline. A backup without a timeline id, as from release 0.1.3, is taken as it
-    // is: it has no log, and other such backups may stem from a different bootstrap, so their indexes prove no gap.
+    // The chain is complete if it reaches the end of its timeline. A backup without a timeline id is taken as it is: it has no log, and
+    // other such backups may stem from a different bootstrap, so their indexes prove no gap.
     if base.timeline.is_none() || chain.end.index >= catalog.end(chain.end.key()).index {
         return Ok(chain);
     }

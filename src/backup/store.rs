@@ -241,8 +241,7 @@ pub struct BackupInfo {
     /// The ID of the cluster that was backed up, from the backup's header. `None` if the header cannot be read because the backup is
     /// damaged or not accessible.
     pub cluster_id: Option<u64>,
-    /// The ID of the backup's [timeline](super#timelines). `None` if it is unreadable, or if the cluster had none, as before its upgrade
-    /// from release 0.1.3.
+    /// The ID of the backup's [timeline](super#timelines). `None` if it is unreadable, or if the cluster had none yet.
     pub timeline: Option<u64>,
     /// The revision of the backup. Later writes are not in it.
     pub revision: i64,

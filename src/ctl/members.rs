@@ -88,14 +88,11 @@ pub(super) fn best_of<T>(mut outcomes: Vec<Result<T, String>>) -> Vec<Result<T, 
 
 fn explain(error: Error) -> String {
     match error {
-        Error::Refused { code, .. } if code == Code::Unimplemented as i32 => {
-            "it lacks this command: it runs release 0.1.4 or earlier, or is a proxy or an etcd".into()
-        }
+        Error::Refused { code, .. } if code == Code::Unimplemented as i32 => "it lacks this command: it is a proxy or an etcd".into(),
         Error::Apply(ApplyError::UserEmpty) => {
             format!("{error}; set ETCDCTL_USER or --user to the name:password of a user with the role root")
         }
-        // An earlier release refuses the nodes' read-only certificate before it looks for the method.
-        Error::Apply(ApplyError::PermissionDenied) => format!("{error}; this command needs the role root, and release 0.1.5 or later"),
+        Error::Apply(ApplyError::PermissionDenied) => format!("{error}; this command needs the role root"),
         Error::Apply(ApplyError::Compacted) => "a compaction has interrupted its scan; try again".into(),
         Error::Unavailable(reason) | Error::OutcomeUnknown(reason) => reason,
         error => error.to_string(),

@@ -12,7 +12,7 @@ use super::{REST, TOTAL, size};
 use crate::api::methods::USAGE;
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
-use crate::telemetry::key_names::{escaped, parse_prefix, shown};
+use crate::telemetry::key_names::{parse_prefix, shown};
 
 /// How long a member may scan before the next is asked. Even a store that fills its quota is scanned far sooner; the timeout is for a
 /// member whose disk has stalled.
@@ -127,9 +127,9 @@ fn named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
     rows.iter().map(|row| (shown(&row.name), row.space.unwrap_or_default()))
 }
 
-/// The rows for JSON, with uncut names. Members of releases up to 0.1.5 send only the cut `name`, which is then used instead.
+/// The rows for JSON, with uncut names.
 fn fully_named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
-    rows.iter().map(|row| (escaped(&row.whole_name, &row.name), row.space.unwrap_or_default()))
+    rows.iter().map(|row| (row.whole_name.escape_ascii().to_string(), row.space.unwrap_or_default()))
 }
 
 fn figures(Space { keys, current_bytes, history_revisions, history_bytes }: Space) -> Value {

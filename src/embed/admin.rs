@@ -90,7 +90,7 @@ pub struct NodeSummary {
     pub zone: String,
     /// The `host:port` of its peer port.
     pub address: String,
-    /// Its release; empty if unknown, as for releases up to 0.1.1.
+    /// Its release; empty if unknown.
     pub version: String,
     /// The time since the last known contact with the node; `None` for a server that the answering one has not heard from.
     pub last_contact: Option<Duration>,
@@ -102,9 +102,7 @@ impl NodeSummary {
         let report = listed.report.unwrap_or_default();
         Some(NodeSummary {
             id: NodeId(wire::from_id(&who.node)?).to_string(),
-            // Only a server has a member id: the first of these two that is set, that is, not 0. Releases up to 0.1.4 have the id only in
-            // the report.
-            member_id: [listed.member, report.member].into_iter().find(|id| listed.is_member && *id != 0),
+            member_id: listed.is_member.then_some(listed.member),
             name: who.name,
             role: if listed.is_member { Role::Server } else { Role::Client },
             votes: listed.votes,
@@ -230,7 +228,7 @@ impl Admin {
             return Ok(());
         }
 
-        // An error is ignored: releases up to 0.1.1 cannot list their nodes, and any other failure recurs with the change itself.
+        // An error is ignored, because it recurs with the change itself.
         let nodes = self.nodes().await.unwrap_or_default();
         for entry in entries {
             let mut named: Vec<&NodeSummary> = nodes.iter().filter(|node| node.name == *entry || node.id == *entry).collect();
@@ -446,8 +444,6 @@ fn pending(listed: &ListedNode) -> Option<String> {
     match report {
         None => Some(format!("server {name} does not answer")),
         Some(_) if !listed.votes => Some(format!("server {name} does not vote yet")),
-        // A session id of 0 marks a release up to 0.1.2. Such a server does not assess the cluster, so it is enough that it answers.
-        Some(report) if report.session == 0 => None,
         // Each running server assesses the cluster, and describes the remaining work in `pending`.
         Some(report) => match &report.assessment {
             Some(assessment) => Some(assessment.pending.clone()).filter(|pending| !pending.is_empty()),
@@ -460,8 +456,7 @@ fn pending(listed: &ListedNode) -> Option<String> {
 async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Request) -> Result<Outcome> {
     let (request, command) = match request.clone() {
         Request::Change(order) => (NodeRequest::Order { ticket, order }, None),
-        // A command travels in the extension (the optional fields) of a second `Present`. A release that predates commands ignores the
-        // extension, and responds without an outcome.
+        // A command travels in the extension (the optional fields) of a second `Present`.
         Request::Command(kind) => (NodeRequest::Present { from: None }, Some(Command { ticket: wire::id(ticket), kind: Some(kind) })),
     };
     let reply = client.exchange(REQUEST_TIMEOUT, Some(to), &request, Extension { command, ..Extension::default() }).await;
@@ -474,7 +469,7 @@ async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Reque
         (NodeResponse::Ordered { outcome: Err(Refusal { reason, what }), .. }, _)
         | (_, Some(Outcome { failure: Some(OrderFailure { reason, what }), .. })) => (reason, what),
         (_, Some(outcome)) => return Ok(outcome),
-        (_, None) => (reason::NOT_READY.into(), "its release does not support the request".into()),
+        (_, None) => (reason::NOT_READY.into(), "it has not executed the request".into()),
     };
     // A failure without a reason means that the server does not know whether the request took effect.
     Err(if reason.is_empty() { Error::OutcomeUnknown(what) } else { Error::Ineligible { reason, what } })

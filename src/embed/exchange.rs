@@ -34,7 +34,6 @@ use crate::embed::cluster::rediscovery;
 use crate::proto::node::{Extension, RecordFile, Report};
 use crate::raft::timeline::forks;
 
-mod compat;
 pub(super) mod copies;
 mod foreign;
 pub(super) mod start_check;
@@ -62,15 +61,15 @@ pub(in crate::embed) fn announcement(node: &NodeContext, known: &ClusterView) ->
 /// Processes the response to an [`announcement`].
 pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, extension, clock_offset_ms }: &Reply) {
     // `who` is the responder, and `known` is its view.
-    let NodeResponse::Present { who, known, .. } = response else { return };
+    let (NodeResponse::Present { who, known, .. }, Some(report)) = (response, &extension.report) else { return };
     if who.node == node.me().node {
-        return meet_twin(node, who, extension.report.as_ref());
+        return meet_twin(node, who, report);
     }
     // The responder says that another process, at the URL `holder`, has this node's id.
     if !extension.holder.is_empty() {
-        return consider_accusation(node, who, known, extension).await;
+        return consider_accusation(node, who, known, report, extension).await;
     }
-    if observe(node, who, known.decision.cluster, Some(known), extension.report.as_ref()).await != Sender::Peer {
+    if observe(node, who, known.decision.cluster, Some(known), report).await != Sender::Peer {
         return;
     }
     node.roster.set_clock_offset(who.node, *clock_offset_ms);
@@ -106,13 +105,10 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     // Store the cluster's *forks*, which name the earlier clusters that it has replaced. An operator may later restore a backup into this
     // node's directory, and that restore needs the forks. A server has them in its own files, so only a client stores them with its record.
     if node.role() == Role::Client
-        && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
+        && let Some(log_summary) = report.profile.as_ref().and_then(|profile| profile.log_summary.as_ref())
         && !log_summary.forks.is_empty()
     {
-        // For compatibility with release 0.1.5, `separate` lists the earlier clusters that the sender's cluster does not replace.
-        // `without_separate` empties that list, and marks the forks from those clusters as unclaimed instead.
-        let received = log_summary.clone().without_separate().forks;
-        let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
+        let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &log_summary.forks]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
     }
 
@@ -144,19 +140,13 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
 
 /// Handles a request or a response from the node `who`, which belongs to `cluster`, and returns its relation to this node. The report and
 /// the view of a peer are stored. An unbound node instead passes the view to its bootstrap, which may join that cluster.
-pub(super) async fn observe(
-    node: &NodeContext,
-    who: &NodeInfo,
-    cluster: u128,
-    view: Option<&ClusterView>,
-    report: Option<&Report>,
-) -> Sender {
+pub(super) async fn observe(node: &NodeContext, who: &NodeInfo, cluster: u128, view: Option<&ClusterView>, report: &Report) -> Sender {
     // `ours` is this node's view. An unbound node has none.
     let Some(ours) = node.known() else {
         // Join only a cluster that can take writes. A restored cluster that was abandoned never will. A cluster that has discovered an
         // older one is read-only: its report lists the older cluster in `older_clusters` if that has a quorum, and otherwise in `claims`.
-        let is_abandoned = report.and_then(|report| report.profile.as_ref()).is_some_and(|profile| !profile.abandoned.is_empty());
-        let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
+        let is_abandoned = report.profile.as_ref().is_some_and(|profile| !profile.abandoned.is_empty());
+        let is_writable = report.older_clusters.is_empty() && report.claims.is_empty();
         if is_writable
             && !is_abandoned
             && let Some(view) = view
@@ -167,9 +157,7 @@ pub(super) async fn observe(
     };
 
     if cluster != ours.decision.cluster {
-        if let Some(report) = report {
-            meet_foreign(node, &ours, who, cluster, view, report).await;
-        }
+        meet_foreign(node, &ours, who, cluster, report).await;
         return Sender::Other;
     }
     if who.node == node.me().node || node.is_removed(who.node) {
@@ -179,14 +167,11 @@ pub(super) async fn observe(
         return Sender::Duplicate(holder);
     }
 
-    // Releases 0.1.0 and 0.1.1 send no report.
-    let report = report.cloned().unwrap_or_else(|| compat::assumed_report(node, who, view));
-    merge_older_clusters(node, &report).await;
-    adopt_verdicts(node, &report).await;
+    merge_older_clusters(node, report).await;
+    adopt_verdicts(node, report).await;
+    node.roster.note(who.clone(), report.clone());
     // Clients store the desired number of servers too, for a recovery after the loss of all servers.
-    let server_target = report.server_target;
-    node.roster.note(who.clone(), report);
-    node.merge_server_target(server_target).await;
+    node.merge_server_target(report.server_target).await;
 
     // If the sender is a server too, tell this node's member the sender's current address.
     if let Some(member) = node.member() {

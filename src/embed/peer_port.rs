@@ -23,6 +23,7 @@ use futures_util::FutureExt;
 use tonic::Status;
 
 use crate::api::peer::BootstrapHandler;
+use crate::embed::bootstrap::client::check_release;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::certificates;
@@ -33,7 +34,7 @@ use crate::embed::exchange::{Sender, observe};
 use crate::embed::membership::commands;
 use crate::net::tls::{self, NodeIdentity, Subject};
 use crate::proto::bootstrap::Envelope;
-use crate::proto::node::Extension;
+use crate::proto::node::{Extension, Report};
 use crate::telemetry::status::unix_ms;
 use crate::util::sync::lock;
 
@@ -93,7 +94,8 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
     // `theirs` came with the request, and `extension` goes out with the response.
     let mut extension = Extension { key: node.dialer.key(), ..Extension::default() };
     if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
-        serve_poll(node, who, *cluster, &theirs, identity.as_ref(), &mut extension).await;
+        let report = check_release(who, theirs.report.as_ref()).inspect_err(|old| log_refusal(node, Some(who.node), &old.to_string()))?;
+        serve_poll(node, who, *cluster, report, &theirs, identity.as_ref(), &mut extension).await;
     }
     if let Some(command) = &theirs.command {
         extension.outcome = Some(commands::execute(node, command, identity.as_ref()).await);
@@ -134,6 +136,7 @@ async fn serve_poll(
     node: &NodeContext,
     who: &NodeInfo,
     cluster: u128,
+    report: &Report,
     theirs: &Extension,
     identity: Option<&NodeIdentity>,
     response: &mut Extension,
@@ -146,8 +149,8 @@ async fn serve_poll(
     // The *view* is the sender's knowledge of its cluster, such as the list of servers.
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
     // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
-    // for each start, tells a twin from this node's own poll. A sender with this id but without a report counts as a twin.
-    let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
+    // for each start, tells a twin from this node's own poll.
+    let is_twin = who.node == node.me().node && report.session != node.driver.session;
     // A server that starts at a new address, or finds a twin at its own URL, may itself be the copy. Until it has ruled that out, it
     // reports `is_checking`, and `meet_twin` may make it give up its id. The twin's request may be old, so call the twin first: only a
     // response proves that it is running now.
@@ -155,11 +158,11 @@ async fn serve_poll(
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)
     {
-        meet_twin(node, &twin.who, twin.report.as_ref());
+        meet_twin(node, &twin.who, &twin.report);
     }
 
     // Classify the sender and, if it is a peer, store its view and its report.
-    let sender = observe(node, who, cluster, view.as_ref(), theirs.report.as_ref()).await;
+    let sender = observe(node, who, cluster, view.as_ref(), report).await;
     response.has_leader = node.server.has_leader();
     match sender {
         Sender::Peer => {}
@@ -172,8 +175,10 @@ async fn serve_poll(
     let servers = node.roster.recent_servers();
     response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
 
-    // Only a server speaks for the cluster. A sender without a report runs an early release, which would not read the fields below.
-    let (Role::Server, Some(report)) = (node.role(), &theirs.report) else { return };
+    // Only a server speaks for the cluster.
+    if node.role() != Role::Server {
+        return;
+    }
     response.nodes = node.roster.count_recent() as u32;
     response.authority_time_ms = unix_ms(node.record.authority_time());
     // `report.member` is the sender's member id; 0 if the sender is a client.

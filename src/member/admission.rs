@@ -40,7 +40,7 @@ impl Admission {
         self.notices.load(SeqCst) > 0
     }
 
-    /// Fails while the member is leaving. The error makes clients of every release retry on another member.
+    /// Fails while the member is leaving. The error makes clients retry on another member.
     pub fn check(&self) -> Result<()> {
         if self.is_leaving() { Err(Error::behind()) } else { Ok(()) }
     }

@@ -9,11 +9,10 @@
 //! # Invariants
 //! - Tasks and timers belong to the server's own runtimes: a caller may be on any executor, or on none.
 
-use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -178,9 +177,6 @@ pub(super) struct MemberContext {
     /// Counts the calls in flight, and refuses new ones while this member is about to be removed.
     pub(super) admission: Admission,
     pub controls: NodeControls,
-    /// Whether each peer rewrites a client's queue key when the client repeats a Lock or Campaign call, according to the peer's last answer
-    /// to a ping. See [`Member::do_peers_rewrite_queue_keys`](super::Member::do_peers_rewrite_queue_keys).
-    pub rewrites_queue_keys: Mutex<BTreeMap<u64, bool>>,
     /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
     reported_commit: AtomicU64,
     tasks: TaskTracker,
@@ -229,7 +225,6 @@ impl MemberContext {
             is_shedding: AtomicBool::new(false),
             admission: Admission::default(),
             controls,
-            rewrites_queue_keys: Mutex::default(),
             reported_commit: AtomicU64::new(0),
             tasks,
             stop,
@@ -474,8 +469,7 @@ impl MemberContext {
     }
 
     /// Waits until this member has applied an entry that the leader has reported as committed. The commit is also passed to Raft, because
-    /// the leader's regular commit notice may be delayed. If the leader runs a release that does not report terms, the term in `committed`
-    /// is 0, and this call only waits.
+    /// the leader's regular commit notice may be delayed.
     pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
         let commit = async {
             // The commit is passed to Raft as an AppendEntries request without entries, as if the leader had sent it. That is safe if the

@@ -457,7 +457,7 @@ impl CorruptionChecker {
             // The same entries must lead to the same revision. So if this member lacks the revision although it has applied the requester's
             // entries, it has diverged. If it has not applied them, it only lags. The loop reads the revision again after this check, so a
             // member that applies the entries in between is not taken for diverged.
-            has_entry = request.index > 0 && machine.applied_log_id().is_some_and(|id| id.index >= request.index) && !machine.is_halted();
+            has_entry = machine.applied_log_id().is_some_and(|id| id.index >= request.index) && !machine.is_halted();
             self.ctx.pause(REVISION_POLL_INTERVAL).await?;
         }
         if self.ctx.machine.is_halted() {

@@ -13,7 +13,6 @@ use crate::error::Error;
 use crate::net::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
-use crate::util::sync::lock;
 
 /// The time between two pings. Each ping goes to one peer, in rotation. A peer refuses the ping of a removed member, which thus learns of
 /// its removal.
@@ -72,11 +71,8 @@ impl DriftWarnings {
     }
 }
 
-/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. A response also carries two facts:
-///
-/// - The peer's applied index. It is passed to `on_applied`, so that this member learns that it is behind even if no peer can call it.
-/// - Whether the peer's release rewrites the key of a repeated Lock or Campaign call. The lock protocol in `client/queue` relies on
-///   that rewrite only once every member has reported it.
+/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. A response also has the peer's applied index.
+/// It is passed to `on_applied`, so that this member learns that it is behind even if no peer can call it.
 pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u64)) {
     let mut last_pinged = 0;
     let mut drift_warnings = DriftWarnings::default();
@@ -118,11 +114,6 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
-        if let Ok(answer) = &answer {
-            let mut rewrites = lock(&ctx.rewrites_queue_keys);
-            rewrites.retain(|id, _| membership.get_node(id).is_some());
-            rewrites.insert(id, answer.rewrites_queue_keys);
-        }
         if let Some(applied) = answer.as_ref().ok().and_then(|answer| answer.applied) {
             on_applied(applied);
         }

@@ -22,7 +22,7 @@ use super::context::{LEADER_RETRY, MemberContext};
 use super::leader_check::{LeaderCheck, Witness};
 use super::leader_client::LeaderClient;
 use crate::error::{Error, Result};
-use crate::proto::stream::{ReadIndexRequest, ReadIndexResponse};
+use crate::proto::peer::{ReadIndexRequest, ReadIndexResponse};
 use crate::raft::{LogId, log_id};
 use crate::runtime::environment;
 

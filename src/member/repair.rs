@@ -339,14 +339,8 @@ impl StateRepair {
 
     /// Checks that a second state fits, so that a futile attempt does not fill the disk.
     async fn check_room(&self, source: &RepairSource) -> Result<()> {
-        let store = self.ctx.store();
-        // Earlier releases do not report their size.
-        let state_bytes = match source.condition.state_bytes {
-            0 => store.history().live_bytes(),
-            bytes => bytes,
-        };
-
-        let backend = store.history().backend().clone();
+        let state_bytes = source.condition.state_bytes;
+        let backend = self.ctx.store().history().backend().clone();
         let check = move || {
             if fits(state_bytes, backend.space().free_bytes) {
                 return Ok(());
@@ -365,8 +359,8 @@ impl StateRepair {
         self.fitness.announce();
     }
 
-    /// Gives the source time to reach an index, because an older snapshot is useless. The wait is limited, because a source may not report
-    /// its progress: an earlier release reports it only on peer streams.
+    /// Gives the source time to reach an index, because an older snapshot is useless. The wait is limited, because the source may be cut
+    /// off from the leader.
     async fn wait_for_commit(&self, source: &RepairSource, index: u64) {
         let deadline = Instant::now() + 2 * self.ctx.options.election_timeout;
         while Instant::now() < deadline && self.fitness.condition_of(source.client.id()).is_some_and(|now| now.committed < index) {
@@ -436,7 +430,7 @@ mod tests {
         assert!(refusal.ends_with(&format!("{} bytes of free space are needed", (2 << 60) + OVERHEAD_BYTES)), "{refusal}");
         put(member).await.unwrap();
 
-        // An earlier release reports no size.
+        // The size is not known yet.
         member.repair.check_room(&source(0)).await.unwrap();
         server.shutdown().await.unwrap();
     }

@@ -114,7 +114,6 @@ impl SnapshotReceiver {
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { refused: reason, ..PutSnapshotResponse::default() });
-        // `is_sha256_optional` tells the leader that it need not end the snapshot with a SHA-256, which releases before 0.1.6 require.
         let have = |have| Ok(PutSnapshotResponse { have, refused: String::new(), is_sha256_optional: true });
 
         // Recorded even if the chunk is refused, so that `repair` waits for the leader's snapshot instead of fetching one.

@@ -28,7 +28,6 @@ use crate::proto::peer::{GetSnapshotRequest, GetSnapshotResponse};
 use crate::raft::log_id_to_proto;
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::transfer::OutgoingSnapshot;
-use crate::state::snapshot::Trailer;
 use crate::util::checksum::crc32c;
 
 /// How long a snapshot waits for the next chunk request before it is dropped.
@@ -81,9 +80,7 @@ impl SnapshotServer {
             *slot = None;
             let start = self.begin().await?;
             let Some(last) = start.position.log_id else { return refused("it has no state yet") };
-            // The trailer holds a SHA-256 only if the receiver's release requires one.
-            let trailer = Trailer::for_transfer(request.is_sha256_optional);
-            let snapshot = OutgoingSnapshot::new(self.ctx.identity.cluster_id, self.ctx.id(), start, trailer)?;
+            let snapshot = OutgoingSnapshot::new(self.ctx.identity.cluster_id, self.ctx.id(), start)?;
             tracing::info!(id = %format_args!("{:x}", request.id), entry = last.index, "serving a snapshot to a member that has lost its state");
             *slot = Some(ServedSnapshot { id: request.id, snapshot, last_request: Instant::now() });
         }

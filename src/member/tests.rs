@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Op;
-use crate::proto::internal::{Command, MemberAttributes, Timeline, timeline_change};
+use crate::proto::internal::{Command, Timeline, timeline_change};
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest};
 use crate::proto::stream::Problem;

@@ -1,7 +1,7 @@
 //! Names and forks the cluster's [timeline](crate::raft::timeline): the unbroken sequence of revisions to which a backup belongs.
 //!
-//! To *name* the timeline is to commit an id for it, which happens before its first backup. Until then the id is 0. A timeline that an
-//! earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
+//! To *name* the timeline is to commit an id for it, which happens before its first backup. Until then the id is 0. A stored timeline
+//! may lack the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
 //! timeline, whose `parent` is a point on the current one.
 //!
 //! A timeline also records its ancestry, in two lists with one item for each earlier timeline:
@@ -10,12 +10,10 @@
 //! - `forks` has a [`Fork`]: where the present timeline has left the earlier one, and whether it takes that one's place.
 //!
 //! To name the timeline, a member catches up with the log, asks its peers for their timelines, merges their lists into its own, and
-//! proposes the result with an id. The proposal is postponed if a peer runs a release without timelines.
+//! proposes the result with an id. A silent peer is not waited for.
 //!
 //! # Invariants
 //! - A backup never fails because the timeline has no id: a backup may be needed most when the cluster cannot commit an id.
-//! - No id is proposed while a responding member runs a release without timelines, because that member would ignore the command. A silent
-//!   member is not waited for.
 //! - If a peer's timeline already has an id, this member adopts that id instead of proposing a new one.
 
 use std::collections::BTreeMap;
@@ -81,13 +79,9 @@ impl Member {
             return self.proposer.propose_own(command(Change::Name(own), Vec::new())).await.map(drop);
         }
 
-        let Some(mut others) = self.timelines_of_peers().await else {
-            tracing::info!("the cluster's timeline gets its id once all members are upgraded");
-            return Ok(());
-        };
-
-        // If a peer's timeline has a parent and this member's has none, this member has missed a fork, because it ran an earlier release at
-        // the time. It then adopts that peer's timeline.
+        let mut others = self.timelines_of_peers().await;
+        // If a peer's timeline has a parent and this member's has none, this member's state was stored without the fork. It then adopts
+        // that peer's timeline.
         if own.parent.is_none()
             && let Some(forked) = others.iter().find(|other| other.parent.is_some())
         {
@@ -127,16 +121,14 @@ impl Member {
         self.ctx.raft.with_state_machine(move |_| Box::pin(read)).await.map_err(Error::of_raft)
     }
 
-    /// The timelines of the other members that respond; `None` if one of them runs a release without timelines.
-    async fn timelines_of_peers(&self) -> Option<Vec<Timeline>> {
+    /// The timelines of the other members that respond.
+    async fn timelines_of_peers(&self) -> Vec<Timeline> {
         let mut members = self.membership.members().1;
         members.remove(&self.ctx.id());
         let requests = members.iter().map(|(id, known)| {
             let client = self.ctx.network.client(*id, &known.member);
             async move { client.call(MembersRequest::default(), PEER_TIMEOUT).await.ok() }
         });
-        let responses = join_few(requests).await.into_iter().flatten();
-        // One response without a timeline makes the whole result `None`.
-        responses.map(|response| response.timeline).collect()
+        join_few(requests).await.into_iter().filter_map(|response| response?.timeline).collect()
     }
 }

@@ -17,7 +17,8 @@
 //! | [`link`], `link/dial`, `link/ping` | the streams to one member; the task that dials them; the pings of a link without streams |
 //! | [`handshake`], [`address`] | opening a stream; a member's URLs |
 //! | `round_trips` | a connection's latest round-trip times |
-//! | [`unary`] | one gRPC call per message, for releases without streams |
+//! | [`unary`] | one gRPC call per message, where a proxy passes no streams |
+//! | [`release`], `link/release` | the refusal of a peer whose release is too old |
 //!
 //! # Invariants
 //! - A call times out when the other side is silent or its handler is late, never because the message is large or the link is slow.
@@ -31,7 +32,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -57,6 +57,7 @@ pub(crate) mod frame;
 mod handshake;
 mod link;
 mod method;
+pub(crate) mod release;
 mod round_trips;
 #[cfg(test)]
 mod tests;
@@ -143,7 +144,17 @@ impl Local {
         let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
         // 0 means that the other member's incarnation is unknown.
         let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
-        Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into(), pings_when_idle: true }
+        Hello {
+            cluster,
+            from,
+            to,
+            from_incarnation,
+            to_incarnation,
+            session: self.session,
+            lane: lane.into(),
+            pings_when_idle: true,
+            protocol: release::PROTOCOL,
+        }
     }
 
     fn handler(&self) -> Result<&dyn Handler, Status> {
@@ -285,6 +296,7 @@ impl Transport {
                 certificate.map_or(Ok(()), |certificate| handler.check_certificate(&hello, certificate))?;
                 handler.admit(&hello)?;
                 let link = self.caller_link(hello.from)?;
+                link.check_release(&hello).await?;
                 // Refuse the caller if another process with its member id is still running.
                 link.check_session(&hello).await.map(|()| link)
             };
@@ -330,10 +342,9 @@ impl Transport {
         });
     }
 
-    /// The announced condition, encoded in the form that earlier releases also understand (`into_sent`). A member without streams pings
-    /// with a unary call, and gets this in the response.
-    pub fn encoded_condition(&self) -> Bytes {
-        self.local.condition.borrow().clone().into_sent().encode_to_vec().into()
+    /// The announced condition. A member without streams pings with a unary call, and gets this in the response.
+    pub fn condition(&self) -> Condition {
+        self.local.condition.borrow().clone()
     }
 
     /// Makes every stream check immediately whether its peer is still admitted.

@@ -1,6 +1,16 @@
 //! Names and descriptions of the reasons why a member is unfit to lead or to serve.
 
-use super::stream::Problem;
+use super::stream::{Condition, Problem};
+
+impl Condition {
+    /// Converts a peer's condition: 0.1.8 sends `Rebuilding` as `LostEntries`, with a flag.
+    pub(crate) fn into_received(mut self) -> Condition {
+        if std::mem::take(&mut self.is_rebuilding) {
+            self.problem = Problem::Rebuilding.into();
+        }
+        self
+    }
+}
 
 impl Problem {
     /// The name of the problem in metrics and log fields. These names must not change.

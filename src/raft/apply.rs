@@ -18,7 +18,7 @@
 //! # Invariants
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault: the member replaces its state or stops, because it would otherwise diverge. The one exception to determinism is a
-//!   lease grant proposed by an earlier release: see [`TTL_IS_FINAL`]. A large response exists only at the member that has claimed it.
+//!   lease grant in an old log: see [`TTL_IS_FINAL`]. A large response exists only at the member that has claimed it.
 //! - The store calls neither the watchers nor the lessor, which tracks the leases and their keys. Both are updated here, after the store
 //!   has finished a command's write and before the response.
 //! - The lessor's lock may be taken while the store's writer is held, but never the other way round.
@@ -65,9 +65,8 @@ use long_entries::Pause;
 /// The command id that marks an alarm as raised by the space quota rather than by a client.
 pub(crate) const BY_QUOTA: u64 = 1;
 
-/// The command id of a lease grant whose proposer has already raised the TTL to the minimum TTL. Releases 0.1.0 and 0.1.1 do not set this
-/// id, and each of their members raises the TTL to its own minimum during apply. Their grants are still applied that way, so that their
-/// logs replay unchanged.
+/// The command id of a lease grant whose proposer has already raised the TTL to the minimum TTL. The grants in logs of 0.1.0 and
+/// 0.1.1 lack this id. Each member raises their TTL to its own minimum during apply, so that those logs replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
 /// The command id of a Txn or DeleteRange that is replayed from etcd's log during a migration. Such a command must not be rejected for
@@ -231,7 +230,7 @@ impl StateMachine {
                 *lock(&self.cluster_version) = Some(version);
                 Ok(Reply::ClusterVersion(Nothing {}))
             }
-            // A change of the timeline poses as member attributes, so that earlier releases ignore it.
+            // A change of the timeline is stored in the form of member attributes.
             Some(command::Op::MemberAttributes(_)) if let Some(timeline) = &command.timeline => Ok(self.change_timeline(timeline, term)),
             Some(command::Op::MemberAttributes(attributes)) => {
                 let membership = lock(&self.applied).membership.clone();

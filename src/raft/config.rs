@@ -14,7 +14,7 @@
 //!   and does not name that leader.
 //! - `MemberClient::pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. The
 //!   exception is a voter that has already reached the proposed term. Its answer is returned as a refusal, so that openraft adopts its
-//!   term. A voter of an earlier release may grant the pre-vote in this case, and that too is returned as a refusal (`rpc::vote`).
+//!   term.
 //! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it would never finish a
 //!   round, so it counts the grants itself (`Election::pre_vote`).
 //! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft has no call for this, except for a

@@ -181,7 +181,6 @@ fn render((name, text, fields): Description) -> (String, Value) {
 }
 
 fn describe(command: &Command) -> (String, Value) {
-    #[allow(unreachable_patterns, reason = "commands of other releases")]
     render(match &command.op {
         Some(Op::Put(request)) => put(request),
         Some(Op::DeleteRange(request)) => delete(request),
@@ -214,8 +213,8 @@ fn describe(command: &Command) -> (String, Value) {
             ("alarm", text, json!({ "action": action, "alarm": kind, "member": member }))
         }
         Some(Op::ClusterVersion(version)) => ("cluster-version", format!("{:?}", version.version), version.version.as_str().into()),
-        // A change of the *timeline*, the cluster's unbroken sequence of revisions, poses as member attributes, so that earlier releases
-        // ignore it. This arm must therefore precede the one for real attributes.
+        // A change of the *timeline*, the cluster's unbroken sequence of revisions, is stored in the form of member attributes. This
+        // arm must therefore precede the one for real attributes.
         Some(Op::MemberAttributes(_)) if let Some(change) = command.timeline.as_ref().and_then(|it| it.change.as_ref()) => match change {
             TimelineChange::Name(named) => ("timeline", format!("{:x}", named.id), json!({ "id": format!("{:x}", named.id) })),
             TimelineChange::ForcedFrom(id) => ("timeline-fork", format!("from cluster {id:x}"), json!({ "cluster": format!("{id:x}") })),

@@ -192,8 +192,7 @@ mod tests {
     fn first_incarnation_is_kept() {
         let mut members = Members::default();
         let attributes = |incarnation| MemberAttributes { id: 1, incarnation, ..MemberAttributes::default() };
-        // The cases, in order: a release or directory that predates incarnations, the first incarnation, a different incarnation, and an
-        // older release again.
+        // The cases, in order: no incarnation, the first one, a different one, and none again.
         for (published, known) in [(0, None), (7, Some(7)), (8, Some(7)), (0, Some(7))] {
             members.publish(&attributes(published), &of(&[1, 2]));
             assert_eq!(members.incarnation(1), known);

@@ -50,7 +50,6 @@ pub(crate) fn last() -> LogId {
 /// Whether a backup's metadata entry with this name is restored. The compaction revision is not covered here, because it is restored
 /// separately.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
-    // `META_FENCE` is the marker that makes releases without authentication reject a state with users.
     name.starts_with(META_LEASE) || name.starts_with(META_AUTH) || name == META_FENCE || name == META_VERSION
 }
 

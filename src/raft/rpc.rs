@@ -78,8 +78,8 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
             // `coalesce` delays the empty appends that merely announce a commit. That is harmless over a peer stream, because the follower
-            // also learns of commits from the replies to its forwarded requests. A follower of a release without streams depends on those
-            // appends, so they are not delayed. `keeps_order` holds only for a peer stream.
+            // also learns of commits from the replies to its forwarded requests. Unary calls are not pipelined, so theirs are not
+            // delayed. `keeps_order` holds only for a peer stream.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })

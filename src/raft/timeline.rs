@@ -25,9 +25,7 @@
 //!
 //! # Invariants
 //! - The first id that is committed (the timeline's *name*) stays until a new timeline begins.
-//! - Every release can read a log, a snapshot and a state with a timeline. Releases from before timelines apply the [command] without
-//!   effect, and ignore the metadata entry. So a member that has run such a release may lack the timeline, and then adopts the timeline of
-//!   its peers.
+//! - A state that a release before 0.1.4 has stored may lack the timeline. Its member then adopts the timeline of its peers.
 //!
 //! # Caveats
 //! - Clusters that run from duplicates of a data directory share one timeline even after they have diverged, until continuous backups
@@ -62,7 +60,7 @@ enum Branching {
     /// The backup store has writes of this timeline that the cluster lacks. The command has a fork from the current timeline, of the kind
     /// `Automatic`: no operator has agreed to lose those writes.
     Contradicted,
-    /// An operator has chosen to keep this cluster in a recovery, or the command comes from an earlier release, which sends no forks.
+    /// An operator has chosen to keep this cluster in a recovery, or the stored command has no forks.
     Kept,
 }
 
@@ -86,8 +84,8 @@ impl TimelinePoint {
         TimelinePoint { cluster_id, timeline, revision, index, created_ms: u64::MAX }
     }
 
-    /// Identifies the timeline. The cluster id is part of it, because `--force-new-cluster` in an earlier release changes the cluster id
-    /// but keeps the timeline's id.
+    /// Identifies the timeline. The cluster id is part of it, because in old data `--force-new-cluster` may have changed the
+    /// cluster id, but kept the timeline's id.
     pub(crate) fn key(&self) -> (u64, u64) {
         (self.cluster_id, self.timeline)
     }
@@ -122,7 +120,7 @@ impl Timeline {
 
     /// Records that the parent timeline has other writes elsewhere, which diverge from this cluster's at an unknown point. The parent's
     /// entries in `predecessors` and `forks` are reset to position 0, so that none of the parent's writes counts as contained in this
-    /// timeline. The field `parent` is left unchanged, because members of earlier releases compare it.
+    /// timeline. The field `parent` is left unchanged, because members of 0.1.8 compare it.
     fn contradict_parent(&mut self) {
         let Some(parent) = self.parent else { return };
         for point in self.predecessors.iter_mut().filter(|point| point.key() == parent.key()) {
@@ -139,13 +137,13 @@ impl Timeline {
         *self = match change.change.as_ref()? {
             // `named` is the whole timeline with its new id, as the proposing member saw it. The first such command wins.
             // - If `named` has another parent, it is ignored, because it was proposed for the previous timeline.
-            // - A member that knows no parent accepts any: it may have missed the parent while it ran an earlier release.
+            // - A member that knows no parent accepts any: its state may have been stored without one.
             // - This timeline's forks and `first_revision` (the revision at which a restore created the cluster) are kept, because a
-            //   command from release 0.1.4 lacks them.
+            //   stored command may lack them.
             Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => {
                 Timeline { first_revision: named.first_revision.max(self.first_revision), ..named.clone() }.with_forks(&self.forks)
             }
-            // An earlier release names a timeline without its peer URLs. A second `Name` with the same id supplies them.
+            // A stored timeline may lack its peer URLs. A second `Name` with the same id supplies them.
             Change::Name(named) if named.id == self.id && self.peer_urls.is_empty() => {
                 Timeline { peer_urls: named.peer_urls.clone(), ..self.clone() }
             }
@@ -236,8 +234,7 @@ fn merged(points: Vec<TimelinePoint>) -> Vec<TimelinePoint> {
     merged
 }
 
-/// The log command for a change. An earlier release reads it as an update of the attributes of member 0. No cluster has that member, so the
-/// command has no effect there.
+/// The log command for a change. It has the form of an update of the attributes of member 0, which no cluster has.
 pub(crate) fn command(change: Change, forks: Vec<Fork>) -> Command {
     let timeline = Some(Box::new(TimelineChange { change: Some(change), forks }));
     Command { op: Some(Op::MemberAttributes(MemberAttributes::default())), timeline, ..Command::default() }
@@ -279,7 +276,7 @@ mod tests {
         timeline.apply(&third, 6, 2, 14);
         assert_eq!(timeline.id, 9);
 
-        // A member that ran an earlier release at the time has missed all of this.
+        // A state that was stored without a timeline has none of this.
         let mut late = Timeline::default();
         late.apply(&plain(Change::Name(timeline.clone())), 6, 2, 15);
         assert_eq!(late, timeline);

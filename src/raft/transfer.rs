@@ -7,8 +7,7 @@
 //!
 //! Both cases use chunks with a checksum. The leader keeps several in flight, and adapts their number to the link. A fetching member cannot
 //! know the offsets of later chunks, so it requests one at a time, and the member that serves it adapts the chunk size instead. Either way
-//! the aim is that each chunk is answered within [`CHUNK_LATENCY`]. A SHA-256 of the whole snapshot is computed only for a receiver that
-//! runs 0.1.5 or earlier, which requires it.
+//! the aim is that each chunk is answered within [`CHUNK_LATENCY`]. No SHA-256 of the whole snapshot is computed.
 //!
 //! The sender encodes its pinned state into chunks. The receiver writes them all to a file, and only then builds a state from the file:
 //!
@@ -75,11 +74,11 @@ pub(crate) struct OutgoingSnapshot {
 impl OutgoingSnapshot {
     /// # Errors
     /// `Failed` if the metadata does not fit the format.
-    pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart, trailer: Trailer) -> Result<OutgoingSnapshot> {
+    pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart) -> Result<OutgoingSnapshot> {
         let last = start.position.log_id;
         let transfer = RunningTransfer::new(start.transfers.clone());
         // The 0 is the creation time, which is recorded only for backups.
-        let writer = Some(SnapshotWriter::with_trailer(cluster_id, member_id, 0, start, trailer)?);
+        let writer = Some(SnapshotWriter::with_trailer(cluster_id, member_id, 0, start, Trailer::Zeros)?);
         Ok(OutgoingSnapshot { last, piece: Bytes::new(), offset: 0, end: false, writer, _transfer: transfer })
     }
 

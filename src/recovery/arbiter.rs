@@ -195,9 +195,9 @@ impl Arbiter {
         self.refresh().await;
         let verdicts = &self.state().verdicts;
         // `log_summary()` counts the unreadable part of a log as writes. A recovery can use only the readable part, so take the positions
-        // from `verdicts.log`, which describes just that part. `with_separate` only fills in a field that release 0.1.5 reads.
+        // from `verdicts.log`, which describes just that part.
         let LogSummary { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
-        let log_summary = LogSummary { end, last_write, committed, ..verdicts.log_summary()?.with_separate() };
+        let log_summary = LogSummary { end, last_write, committed, ..verdicts.log_summary()? };
         (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(log_summary)
     }
 

@@ -217,11 +217,9 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
             is_serving: false,
         };
         for source in &participant.sources {
-            // Release 0.1.4 sends no log summary, nor does a standalone member that runs without `auto` (see `standalone`). Assume then
-            // that the last entry is a write, and that the cluster has none of the writes of its former clusters. Release 0.1.5 has a
-            // separate field for the clusters that a cluster does not claim, which `without_separate` converts into unclaimed forks.
-            let assumed = || LogSummary::assumed(*cluster_id, source.end, former_clusters);
-            let log_summary = source.log_summary.clone().map_or_else(assumed, LogSummary::without_separate);
+            // A standalone member without `auto` sends no log summary. Assume then that its last entry is a write, and that its cluster has
+            // none of the writes of its former clusters.
+            let log_summary = source.log_summary.clone().unwrap_or_else(|| LogSummary::assumed(*cluster_id, source.end, former_clusters));
             let has_quorum = participant.is_in_majority && source.kind() == Kind::Server;
             all.push(Candidate { has_quorum, ..candidate(Some(*id), &participant.name, source.clone(), log_summary) });
         }

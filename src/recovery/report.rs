@@ -248,7 +248,7 @@ mod tests {
         assert_eq!((new.own_revisions, new.may_have_more_writes), (Some(1001..=1001), false));
     }
 
-    /// Release 0.1.4 does not record the revision at which a restored cluster begins.
+    /// Data of 0.1.4 lacks the revision at which a restored cluster begins.
     #[test]
     fn own_writes_are_unknown_without_a_first_revision() {
         let mut restored = successor(1);

@@ -92,8 +92,8 @@ pub(crate) struct Meeting {
 
 impl Meeting {
     pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
-        // `other.has_quorum` means that the server has a leader. Without a leader, trust `has_majority` only if `voters` is set: releases
-        // up to 0.1.5 send no voters, and do not count them.
+        // `other.has_quorum` means that the server has a leader. Without a leader, trust `has_majority` only if `voters` is set: a client
+        // sends no voters, and its copy of the summary may be outdated.
         let has_majority = !other.voters.is_empty() && other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
         Meeting { other_is_running: other.has_quorum || has_majority, are_listed_together, ..Meeting::default() }
     }
@@ -304,7 +304,7 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     // Raft alone would need only the first. But servers that restart from older copies of their disks can begin a later term without
     // entries that were committed.
     let includes_write = |end: LogEnd| match end.term {
-        // The term is unknown, as in a fork from an earlier release.
+        // The term is unknown, as in a fork that was derived from a stored timeline.
         0 => write.index <= end.index,
         _ => write.rank() <= end.rank() && write.index.min(other.committed) <= end.index,
     };

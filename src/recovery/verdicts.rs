@@ -84,12 +84,11 @@ impl Verdicts {
         Some(log_summary)
     }
 
-    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. For release 0.1.5, the log
-    /// summary also lists the *separate* clusters: those from which this cluster has forked without replacing them.
+    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
-            log_summary: self.log_summary().map(LogSummary::with_separate),
+            log_summary: self.log_summary(),
             rivals: self.file.rivals.clone(),
             abandoned: self.file.abandoned.clone(),
             member_id: self.file.member_id,
@@ -210,8 +209,8 @@ impl Verdicts {
         }
 
         // `confirmation` holds the conditions for a restored cluster's first start, and `abandoned` the reason why that cluster must not
-        // start. Both are obsolete once the cluster has served, that is, has had a leader. Even an abandoned cluster may have served, if it
-        // was started by an earlier release, which ignores the verdict file.
+        // start. Both are obsolete once the cluster has served, that is, has had a leader. Even the data of an abandoned cluster may show
+        // that, because releases up to 0.1.4 ignored this file.
         if self.log.as_ref().is_some_and(LogSummary::has_served) {
             self.file.confirmation = None;
             self.file.abandoned.clear();

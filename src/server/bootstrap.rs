@@ -42,9 +42,8 @@ const JOIN_RETRY: Duration = Duration::from_millis(200);
 pub(crate) enum IdScheme {
     /// The scheme that etcd uses; see [`member_ids`].
     Sha1,
-    /// The scheme of the first release. The embedded mode must keep it: each node derives the ids of all initial members from the bootstrap
-    /// decision, at every startup. If two releases derived them differently, their nodes would not form one cluster, and an existing
-    /// cluster would not recognize its own data.
+    /// The scheme of embedded clusters, and of the clusters that 0.1.0 has created. It must never change: each node derives the ids of all
+    /// initial members from the bootstrap decision at every startup, and would not recognize its own data.
     Sha256,
 }
 
@@ -113,7 +112,7 @@ pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme)
 }
 
 /// Returns the initial members under `Sha1` if that scheme assigns `id` to one of them, and otherwise under `Sha256`. The scheme is not
-/// fixed, because an interrupted first start may have run another release.
+/// fixed, because the directory may be from an interrupted first start of 0.1.0.
 pub(super) fn initial_members_with(config: &Config, peer_urls: &[Url], id: u64) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let members = initial_members(config, peer_urls, IdScheme::Sha1)?;
     if members.iter().any(|(other, ..)| *other == id) { Ok(members) } else { initial_members(config, peer_urls, IdScheme::Sha256) }
@@ -325,7 +324,7 @@ fn removed(id: u64) -> Error {
 
 /// The identity of an initial member with an empty directory. This member may have run before and lost its data, so it checks with the
 /// other initial members. Members that are down, as on the first start of the cluster, are ignored. If the other members already run with
-/// the id scheme of the first release, this member uses that scheme too.
+/// the ids of [`IdScheme::Sha256`], this member uses that scheme too.
 ///
 /// # Errors
 /// `Config` if another member's response shows that this member has already run in the cluster.
@@ -346,7 +345,7 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
             None if !reply.members.is_empty() => return Err(removed(ours.member_id)),
-            // The members may disagree on the scheme: one that the first release has started may never have found a quorum. So the first
+            // The members may disagree on the scheme: one whose directory is from 0.1.0 may never have found a quorum. So the first
             // reply from a member with a leader (`newest`) decides. Without such a reply, the last one does.
             _ if !has_leader => {
                 identity = ours;
@@ -382,7 +381,7 @@ mod tests {
         assert_eq!(of("default", "default=http://localhost:2380"), (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32));
     }
 
-    /// Nodes of the first release derive these ids, and must agree with this release.
+    /// Stored data has these ids.
     #[test]
     fn ids_of_the_embedded_mode_never_change() {
         let config = config("a", "a=http://10.0.0.1:5707,b=http://10.0.0.2:5707");

@@ -200,14 +200,9 @@ async fn probe(url: &str, etcd: &EtcdDirectory, id: u64, connector: &ChannelConn
     }
 }
 
-/// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send 0 as their id, and an empty list until they
-/// serve. A reply of theirs is accepted if its list is empty, or has both members.
+/// Whether a reply is from the member `id`, and lists the member `own`.
 fn confirms(reply: &MembersResponse, id: u64, own: u64) -> bool {
-    let lists = |id| reply.members.iter().any(|member| member.id == id);
-    match reply.member_id {
-        0 => reply.members.is_empty() || (lists(id) && lists(own)),
-        responder => responder == id && lists(own),
-    }
+    reply.member_id == id && reply.members.iter().any(|member| member.id == own)
 }
 
 /// Checks that a member without data is not about to join, or to form a cluster with, members that run etcd.
@@ -243,9 +238,7 @@ mod tests {
 
     #[test]
     fn peer_must_have_the_expected_id_and_know_this_member() {
-        for (member_id, listed, is_confirmed) in
-            [(2, &[1, 2][..], true), (7, &[1, 2, 7], false), (2, &[2, 3], false), (0, &[], true), (0, &[1, 2], true), (0, &[1, 7], false)]
-        {
+        for (member_id, listed, is_confirmed) in [(2, &[1, 2][..], true), (7, &[1, 2, 7], false), (2, &[2, 3], false), (2, &[], false)] {
             let members = listed.iter().map(|&id| ListedMember { id, ..ListedMember::default() }).collect();
             assert_eq!(
                 confirms(&MembersResponse { member_id, members, ..Default::default() }, 2, 1),

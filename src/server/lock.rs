@@ -9,9 +9,8 @@
 //! lease, and a lease that already holds the lock acquires it again, as in etcd.
 //!
 //! # Invariants
-//! - Cancelling a waiting call removes its key from the queue. A deletion that fails for lack of a leader is retried, provided that every
-//!   peer is known to run 0.1.7 or later. With an earlier release, the retry could delete a key that a peer has granted in the meantime. A
-//!   granted lock is held until it is unlocked or its lease expires.
+//! - Cancelling a waiting call removes its key from the queue. A deletion that fails for lack of a leader is retried. A granted lock is
+//!   held until it is unlocked or its lease expires.
 //! - A waiting call fails as soon as its lease expires. It survives the expiry of its authentication token, but not a change of its user's
 //!   password, or the loss of the user's permissions.
 //!

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::decision;
-use super::peers::{Answer, Caller, OTHER_TOKEN, listed};
+use super::peers::{Answer, Caller, Failure, listed};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
@@ -135,7 +135,7 @@ impl ClusterAdmin {
         let mut has_ever_had_unlisted = false;
         loop {
             let answers = self.survey(None).await;
-            check_token(&answers)?;
+            check_refusals(&answers)?;
             // A member reports a divergence if it knows of another cluster whose history has diverged from that of its own.
             if let Some(divergence) = answers.iter().find_map(|answer| answer.profile()?.divergence()) {
                 return Err(format!("cannot shrink the cluster: {}; run `quorate cluster recover` first", divergence.reason));
@@ -198,7 +198,7 @@ impl ClusterAdmin {
                             barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.peer])).cloned());
                         }
                         self.survey(bar_unlisted()).await;
-                        self.caller.call(leader, take_step(), STEP_TIMEOUT).await.err()
+                        self.caller.call(leader, take_step(), STEP_TIMEOUT).await.err().map(|failure| failure.to_string())
                     }
                     None => Some("the cluster has no leader".into()),
                 }
@@ -227,16 +227,15 @@ fn remaining_steps(member: &Running, listed: &[Peer]) -> usize {
     usize::from(!has_listed_leader) + 2 * unlisted + usize::from(!member.is_membership_committed)
 }
 
-/// Fails if a member has refused the command's token. Such a member must not be mistaken for a lost member.
-fn check_token(answers: &[Answer]) -> Result<(), String> {
+/// Fails if a member runs, but cannot take part in the command. It must not be mistaken for a lost member.
+fn check_refusals(answers: &[Answer]) -> Result<(), String> {
     // If a member with data accepts the token, the token is right. A process that refuses it is then a stranger at a reused address.
-    if answers.iter().any(|answer| answer.profile().is_some()) {
-        return Ok(());
-    }
-    match answers.iter().find(|answer| answer.refuses_token()) {
-        Some(answer) => Err(format!("{} refuses the command: {OTHER_TOKEN}", answer.peer.name)),
-        None => Ok(()),
-    }
+    let is_token_right = answers.iter().any(|answer| answer.profile().is_some());
+    answers.iter().try_for_each(|answer| match &answer.state {
+        Err(failure @ Failure::OtherToken) if !is_token_right => Err(format!("{} refuses the command: {failure}", answer.peer.name)),
+        Err(failure @ Failure::TooOld(_)) => Err(failure.to_string()),
+        _ => Ok(()),
+    })
 }
 
 fn names(peers: &[Peer]) -> String {
@@ -254,6 +253,14 @@ fn failures(answers: &[Answer]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_of_an_old_release_is_not_taken_for_a_lost_one() {
+        let answer = |failure| [Answer::new(&Peer::default(), Err(failure))];
+        let refusal = check_refusals(&answer(crate::net::peer::release::TooOld::unnamed("b").into())).unwrap_err();
+        assert!(refusal.contains("stop all members"), "{refusal}");
+        check_refusals(&answer(Failure::Other("no response".into()))).unwrap();
+    }
 
     /// Whether a shrink to the first member stalls. Each state has the number of members, the leader, and whether the membership is
     /// committed, and lasts for most of the timeout.
@@ -278,7 +285,7 @@ mod tests {
         // Member 2 is a learner, member 3 is down, and member 4 is not listed.
         let membership = [1, 2, 3, 4].map(|id| Peer { id, peer_urls: vec![format!("http://m{id}")], votes: id != 2, ..Peer::default() });
         let answers = membership.clone().map(|peer| {
-            let state = if peer.id == 3 { Err("no response".to_owned()) } else { Ok(State::Running(Running::default())) };
+            let state = if peer.id == 3 { Err(Failure::Other("no response".into())) } else { Ok(State::Running(Running::default())) };
             Answer { peer, state, details: Default::default() }
         });
         assert_eq!(running_voters(&answers, &membership[..3], &membership), 1);

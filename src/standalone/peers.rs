@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, Status};
 
 use crate::config::{Config, Url};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::peer::PeerChannel;
+use crate::net::peer::release::{self, TooOld};
 use crate::proto::recovery::ServerProfile;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
@@ -20,32 +21,71 @@ use crate::runtime::tasks::join_few;
 /// How long a process may take to report its state.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The refusal of a command whose token is wrong. Do not reword it: commands recognize it by this text, because the members of 0.1.5 send
-/// all refusals with the same status code.
+/// The refusal of a command whose token is wrong. Do not reword it: 0.1.8 sends it with the status code of any other refusal, and
+/// recognizes it by this text.
 pub(super) const OTHER_TOKEN: &str = "it was started with another initial-cluster-token; give the command the members' token";
+
+/// Why a call has failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("{OTHER_TOKEN}")]
+    OtherToken,
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Failure {
+    fn of_status(url: &str, status: &Status) -> Failure {
+        match status.code() {
+            Code::Unauthenticated => Failure::OtherToken,
+            Code::Aborted if status.message() == OTHER_TOKEN => Failure::OtherToken,
+            Code::Unimplemented => Failure::Other(format!("{url} is no peer port, runs etcd, or is converting etcd's data")),
+            _ => Failure::Other(status.message().to_owned()),
+        }
+    }
+}
+
+impl From<Failure> for Status {
+    fn from(failure: Failure) -> Status {
+        match failure {
+            Failure::OtherToken => Status::unauthenticated(OTHER_TOKEN),
+            failure => Status::aborted(failure.to_string()),
+        }
+    }
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Failure {
+        Failure::Other(why)
+    }
+}
 
 /// The state of the process at a member's URLs, or the reason why it is unknown.
 #[derive(Clone, Debug)]
 pub(super) struct Answer {
     pub peer: Peer,
-    pub state: Result<State, String>,
+    pub state: Result<State, Failure>,
     /// The rest of the response.
     pub details: Response,
 }
 
 impl Answer {
-    pub fn new(peer: &Peer, response: Result<Response, String>) -> Answer {
+    pub fn new(peer: &Peer, response: Result<Response, Failure>) -> Answer {
         let (state, details) = match response {
-            Ok(mut response) => (response.state.take().ok_or_else(|| "its state is unknown to this release".into()), response),
+            Ok(mut response) => {
+                (response.state.take().ok_or_else(|| Failure::Other("its state is unknown to this release".into())), response)
+            }
             Err(why) => (Err(why), Response::default()),
         };
         Answer { peer: peer.clone(), state, details }
     }
 
-    /// The profile of a member with data: the facts about its cluster that [recovery](crate::recovery) compares. A member that runs release
-    /// 0.1.4, or without `initial-cluster-state=auto`, sends no profile. A stand-in is then built from its `predecessors`, the clusters
-    /// that its cluster replaces. There is no stand-in, and the result is `None`, if the member is not running or is *blank*: it has yet to
-    /// receive an entry that could hold a write.
+    /// The profile of a member with data: the facts about its cluster that [recovery](crate::recovery) compares. A member without
+    /// `initial-cluster-state=auto` sends no profile. A stand-in is then built from its `predecessors`, the clusters that its cluster
+    /// replaces. There is no stand-in, and the result is `None`, if the member is not running or is *blank*: it has yet to receive an entry
+    /// that could hold a write.
     pub fn profile(&self) -> Option<ServerProfile> {
         self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
@@ -62,11 +102,7 @@ impl Answer {
 
     /// Discards the answer, so that the process counts as unreachable.
     pub fn dismiss(&mut self, reason: &str) {
-        *self = Answer::new(&self.peer, Err(reason.into()));
-    }
-
-    pub fn refuses_token(&self) -> bool {
-        self.state.as_ref().is_err_and(|why| why.contains(OTHER_TOKEN))
+        *self = Answer::new(&self.peer, Err(Failure::Other(reason.into())));
     }
 
     pub fn running(&self) -> Option<&Running> {
@@ -103,7 +139,7 @@ pub(super) fn listed(config: &Config) -> Vec<Peer> {
 
 /// Whether the tokens of two processes show that they belong to different deployments. `own` and `theirs` are their profiles, and
 /// `token_digests` holds a digest of each one's `initial-cluster-token`. Members of the same cluster are never strangers, even if their
-/// tokens differ. A digest of 0, as from a `quorate cluster` command or from releases up to 0.1.5, matches any token.
+/// tokens differ. A digest of 0, as from a `quorate cluster` command, matches any token.
 pub(super) fn is_stranger(own: Option<&ServerProfile>, theirs: &ServerProfile, token_digests: [u64; 2]) -> bool {
     let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
     !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]
@@ -140,7 +176,7 @@ impl Caller {
     /// # Errors
     /// The member's refusal, or the reason why it cannot be reached.
     #[inline(never)]
-    pub fn call<'a>(&'a self, peer: &'a Peer, order: Option<Order>, limit: Duration) -> BoxFuture<'a, Result<Response, String>> {
+    pub fn call<'a>(&'a self, peer: &'a Peer, order: Option<Order>, limit: Duration) -> BoxFuture<'a, Result<Response, Failure>> {
         Box::pin(async move {
             let mut failure = "it has no peer URL".to_owned();
             for url in &peer.peer_urls {
@@ -148,21 +184,32 @@ impl Caller {
                 match timeout(ANSWER_TIMEOUT, channel.connect(|| Ok(url.clone()))).await {
                     Ok(Ok(())) => {
                         let request = Request { peer_url: url.clone(), order, ..self.sender.clone() };
-                        let response = channel.call(limit, |transport| async move { StandaloneClient::new(transport).call(request).await });
-                        return response.await.map_err(|status| match status.code() {
-                            // `Unimplemented`: the port lacks this service. `FailedPrecondition`: the peer port of an earlier release
-                            // refuses any call without member ids in its headers.
-                            Code::Unimplemented | Code::FailedPrecondition => {
-                                format!("{url} is no peer port, runs etcd, is converting etcd's data, or runs an earlier release")
-                            }
-                            _ => status.message().to_owned(),
-                        });
+                        return call_on(channel, request, limit).await;
                     }
                     Ok(Err(status)) => status.message().clone_into(&mut failure),
                     Err(_) => failure = format!("{url}: no response"),
                 }
             }
-            Err(failure)
+            Err(Failure::Other(failure))
         })
     }
+}
+
+/// Makes a call on an open channel, and checks the release of the process that answers.
+async fn call_on(mut channel: PeerChannel, request: Request, limit: Duration) -> Result<Response, Failure> {
+    let url = request.peer_url.clone();
+    // A failed call closes the handle that has made it, so use a clone.
+    let response = channel.clone().call(limit, |transport| async move { StandaloneClient::new(transport).call(request).await }).await;
+    match &response {
+        Ok(response) => release::check_port(&url, response.protocol, &mut channel).await?,
+        // The port lacks this service, or refuses calls without member ids. An old release may do either.
+        Err(status) if matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition) => {
+            release::check_port(&url, 0, &mut channel).await?;
+        }
+        Err(_) => {}
+    }
+
+    // A process that waits for its cluster serves no `/version`.
+    let response = response.map_err(|status| Failure::of_status(&url, &status))?;
+    if response.token_digest == 0 { Err(TooOld::unnamed(url).into()) } else { Ok(response) }
 }

@@ -7,9 +7,8 @@
 //! compare that cluster with this member's, if both belong to one deployment. The arbiter decides whether this member must join the other
 //! cluster, or whether the two have diverged.
 //!
-//! An order that changes the cluster carries the `initial-cluster-token`, and a request with another token is refused. The token keeps out
-//! commands meant for another deployment. It does not stop an attacker, who could send Raft messages too; only peer certificates do. The
-//! commands of 0.1.4 send no token, and are not checked.
+//! An operator's order must carry the `initial-cluster-token`, and so must a request to join. The token keeps out commands meant for
+//! another deployment. It does not stop an attacker, who could send Raft messages too; only peer certificates do.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,19 +17,19 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::directory;
-use super::peers::{Caller, OTHER_TOKEN, is_stranger, listed};
+use super::peers::{Caller, Failure, is_stranger, listed};
 use crate::api::peer::StandaloneHandler;
 use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
 use crate::member::membership::checked_urls;
 use crate::net::channel::ChannelConnector;
-use crate::proto::recovery::{LogSummary, ServerProfile, SurveyRequest};
+use crate::net::peer::release::{PROTOCOL, TooOld};
+use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Join, Peer, Recover, Removed, Request, Response, Running, Starting};
 use crate::raft::voters::is_voter;
 use crate::recovery::arbiter::{Arbiter, StoreSettings};
-use crate::recovery::plan::{Participant, plan};
 use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::sources::Sources;
 use crate::runtime::environment;
@@ -134,7 +133,7 @@ impl Port {
         let port = self.clone();
         Arc::new(move |request| {
             let port = port.clone();
-            Box::pin(async move { port.serve(request).await.map_err(Status::aborted) })
+            Box::pin(async move { port.serve(request).await.map_err(Status::from) })
         })
     }
 
@@ -215,7 +214,7 @@ impl Port {
 
     // ---- For callers
 
-    async fn serve(&self, request: Request) -> Result<Response, String> {
+    async fn serve(&self, request: Request) -> Result<Response, Failure> {
         let Request { peer_url, member_id, order, profile, caller_urls, token, token_digest } = request;
         let member = self.member();
 
@@ -225,12 +224,18 @@ impl Port {
             membership_of(member).iter().any(|peer| peer.id == member.identity.member_id && peer.peer_urls.contains(&peer_url))
         };
         if !self.peer_urls.contains(&peer_url) && !member.as_deref().is_some_and(is_member_there) {
-            return Err(format!("{peer_url} leads to the member with the peer URL {}", self.peer_urls.first().map_or("", String::as_str)));
+            let own = self.peer_urls.first().map_or("", String::as_str);
+            return Err(Failure::Other(format!("{peer_url} leads to the member with the peer URL {own}")));
         }
 
-        // Accept a request without a token: the commands of 0.1.4 send none, and must keep working during a downgrade to that release.
-        if token.is_some_and(|token| token != self.token) {
-            return Err(OTHER_TOKEN.into());
+        // Only an operator's command sends the token itself.
+        let is_from_operator = matches!(order, Some(Order::Shrink(_) | Order::Survey(_) | Order::Recover(_) | Order::Keep(_)));
+        if (is_from_operator || token.is_some()) && token.as_ref() != Some(&self.token) {
+            return Err(Failure::OtherToken);
+        }
+        // The profile of a member that sends no digest of its token would be misread.
+        if profile.is_some() && token_digest == 0 {
+            return Err(TooOld::unnamed("the caller").into());
         }
 
         let arbiter = self.arbiter();
@@ -279,15 +284,15 @@ impl Port {
             (Some(Order::Survey(request)), _) if self.is_auto => {
                 inventory = Some(self.rebuilder.sources.survey(arbiter.as_deref(), &request).await)
             }
-            (Some(Order::Recover(recover)), _) => self.order_recovery(recover).await?,
+            (Some(Order::Recover(recover)), _) => self.order_recovery(recover)?,
             // Of several diverged clusters, an operator has chosen this one. `forks` are its claims on the others.
             (Some(Order::Keep(keep)), Some(member)) => match arbiter {
                 Some(arbiter) if keep.cluster_id == member.identity.cluster_id => {
                     arbiter.keep(keep.resolution.unwrap_or_default().forks).await.map_err(|err| err.to_string())?;
                 }
-                _ => return Err("the member has left the cluster, or its initial-cluster-state is not auto".into()),
+                _ => return Err(Failure::Other("the member has left the cluster, or its initial-cluster-state is not auto".into())),
             },
-            (Some(Order::Join(_) | Order::Keep(_)), None) => return Err("the member is not running".into()),
+            (Some(Order::Join(_) | Order::Keep(_)), None) => return Err(Failure::Other("the member is not running".into())),
             // Ignore a shrink without a running member, and a survey without `is_auto`. The response reports the state in any case.
             (Some(Order::Shrink(_)), None) | (Some(Order::Survey(_)) | None, _) => {}
         }
@@ -305,6 +310,7 @@ impl Port {
             is_rebuilding,
             recovery_failure,
             token_digest: *token_digest,
+            protocol: PROTOCOL,
         })
     }
 
@@ -372,24 +378,13 @@ impl Port {
         Ok(())
     }
 
-    async fn order_recovery(&self, Recover { cluster_id, without_backups, mut source, mut resolution }: Recover) -> Result<(), String> {
+    fn order_recovery(&self, Recover { source, resolution }: Recover) -> Result<(), String> {
         if !self.is_auto {
             return Err("the member's initial-cluster-state is not auto: start it once with --force-new-cluster".into());
         }
 
-        // The order normally names the data to rebuild from (`source`), and has the operator's decision (`resolution`). The command of
-        // release 0.1.4 sends neither, so plan the recovery here, from this member's data alone.
-        if resolution.is_none() {
-            let request = SurveyRequest { without_backups, ..SurveyRequest::default() };
-            let sources = self.rebuilder.sources.survey(self.arbiter().as_deref(), &request).await.sources;
-            let rivals = self.profile().unwrap_or_default().rivals;
-            let planned = plan(&[Participant { cluster_id, sources, rivals, ..Participant::default() }], None);
-            let choice =
-                planned.ok().and_then(|plan| plan.choice).ok_or("no source has all writes; use the command of this member's release")?;
-            source = choice.side.head.source.name;
-            resolution = Some(choice.resolution);
-        }
-        self.rebuilder.accept(&source, resolution.unwrap_or_default(), &self.profile().unwrap_or_default()).map_err(|err| err.to_string())
+        let resolution = resolution.ok_or("the order lacks the operator's decision")?;
+        self.rebuilder.accept(&source, resolution, &self.profile().unwrap_or_default()).map_err(|err| err.to_string())
     }
 }
 
@@ -445,5 +440,25 @@ pub(super) fn describe(member: &Member) -> Running {
         is_blank: is_blank(&member.identity, member.wal(), &member.machine),
         predecessors: member.timeline().known_forks(cluster_id).iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).collect(),
         ..Running::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_orders_of_an_operator_need_the_token() {
+        let config = Config::default();
+        let port = Port::new(&config, &StandaloneOptions::default());
+        let call = |order, token| port.serve(Request { peer_url: port.peer_urls[0].clone(), order, token, ..Request::default() });
+        let shrink = || Some(Order::Shrink(Default::default()));
+
+        for token in [None, Some("other".into())] {
+            assert!(matches!(call(shrink(), token).await, Err(Failure::OtherToken)));
+        }
+        call(shrink(), Some(config.initial_cluster_token.clone())).await.unwrap();
+        call(Some(Order::Reserve(Default::default())), None).await.unwrap();
+        call(None, None).await.unwrap();
     }
 }

@@ -155,15 +155,8 @@ mod tag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trailer {
     Sha256,
-    /// Zeros in place of the sha256, for a transfer to a member that has declared the hash optional.
+    /// Zeros in place of the sha256, for a transfer between members, whose chunks have checksums.
     Zeros,
-}
-
-impl Trailer {
-    /// The cheapest trailer that the receiver of a transfer accepts.
-    pub fn for_transfer(is_sha256_optional: bool) -> Trailer {
-        if is_sha256_optional { Trailer::Zeros } else { Trailer::Sha256 }
-    }
 }
 
 /// The header at the start of a snapshot.

@@ -1,7 +1,7 @@
 //! The file `member/verdict`: a member's stored verdicts. After a recovery or a restore, the old cluster and the new one may come into
 //! contact. A *verdict* says whether one of them joins the other, or whether the two have diverged. See [`recovery`](crate::recovery).
 //!
-//! Format 1 is a [`VerdictFile`], followed by its CRC-32C in four big-endian bytes. Releases up to 0.1.4 ignore the file.
+//! Format 1 is a [`VerdictFile`], followed by its CRC-32C in four big-endian bytes.
 
 use std::path::Path;
 

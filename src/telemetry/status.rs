@@ -107,7 +107,7 @@ pub(crate) struct ServerStatus {
 pub(crate) struct ServerAnswer {
     /// The round-trip time of the query; `None` if the server is this node.
     pub round_trip: Option<Duration>,
-    /// The newest log entry that the server has applied. A server running quorate's first release does not report this to its peers.
+    /// The newest log entry that the server has applied.
     pub applied: Option<u64>,
     /// Why the server is unfit to lead, if this node knows of a reason, such as a full or stalled disk.
     pub problem: Option<Cause>,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use harness::doors::{Door, Store};
-use harness::pb::{MemberListRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
+use harness::pb::{MemberListRequest, SnapshotResponse};
 use harness::secure::Pki;
 use harness::{Clients, Kind, Member, build, raw, render, until};
 use prost::Message;
@@ -227,21 +227,4 @@ async fn doors_agree_over_tls() {
         (door, out)
     };
     check(&join_all(Door::STANDALONE.map(run)).await);
-}
-
-/// Nodes of 0.1.0 ask for a backup only by naming their cluster.
-#[tokio::test]
-async fn snapshot_that_names_the_cluster_is_a_native_backup() {
-    let member = Member::start(Kind::Quorate(harness::binary()), &[]).await;
-    let mut maintenance = member.clients().await.maintenance;
-    let cluster = maintenance.status(StatusRequest {}).await.unwrap().into_inner().header.unwrap().cluster_id;
-    let mut magic = async |header, value: String| {
-        let mut request = Request::new(SnapshotRequest {});
-        request.metadata_mut().insert(header, value.parse().unwrap());
-        maintenance.snapshot(request).await.unwrap().into_inner().message().await.unwrap().unwrap().blob.slice(..8)
-    };
-
-    let native = magic("quorate-backup", "true".into()).await;
-    assert_eq!(magic("quorate-cluster", format!("{cluster:016x}")).await, native);
-    assert_ne!(magic("other", "true".into()).await, native);
 }

@@ -276,8 +276,7 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
     insist("a put", || client.put("key", "in the snapshot")).await;
     let (mut chunks, mut size, mut last) = (Vec::new(), 0, None);
     while last.is_none() {
-        // As an earlier release asks, so that the snapshot has a SHA-256.
-        let request = GetSnapshotRequest { id: 1, offset: size, is_sha256_optional: false };
+        let request = GetSnapshotRequest { id: 1, offset: size, is_sha256_optional: true };
         let chunk = peer.get_snapshot(to(&servers[0], request)).await.unwrap().into_inner();
         assert_eq!(chunk.refused, "");
         chunks.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: chunk.bytes.clone(), crc32c: chunk.crc32c });

@@ -47,7 +47,7 @@ pub(super) fn has_used(member: &Member, store: &Path) -> Result<bool> {
     let Some(file) = member.dir().map(|dir| dir.join(STORE_FILE)) else { return Ok(false) };
     // An unreadable file counts as missing, unless the cause is a shortage.
     let recorded = if_usable(std::fs::read(&file).map_err(|err| Error::io("read", file, err)))?;
-    // Releases up to 0.1.5 recorded a relative path as it was given.
+    // The stored path may be relative.
     Ok(recorded.is_some_and(|path| absolute(Path::new(OsStr::from_bytes(&path))) == absolute(store)))
 }
 

@@ -76,7 +76,7 @@ async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<
     })
 }
 
-/// Waits until the cluster reports that it accepts writes. Without a status, as from nodes of earlier releases, it succeeds at once.
+/// Waits until the cluster reports that it accepts writes. If no status is available, it succeeds at once.
 async fn confirm_writes(cluster: &Cluster) -> Result<(), String> {
     let deadline = Instant::now() + RESUME_TIMEOUT;
     while let Some(reason) = cluster.status().await.ok().and_then(|status| status.write_refusal()) {
@@ -170,7 +170,7 @@ fn to_json(node: &NodeSummary) -> serde_json::Value {
 }
 
 /// A row of the table, which names roles as `quorate status` does: a voting server that does not lead is a `follower`, or a `voter` if
-/// there is no leader. The JSON calls it a `server`, as in earlier releases.
+/// there is no leader. The JSON calls it a `server`.
 fn node_row(node: &NodeSummary, has_leader: bool) -> [String; 9] {
     let role = match role(node) {
         "server" if has_leader => "follower",

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{QueueKey, SessionQueue, first_in, head_of, queue_key_of};
-use crate::client::backend::{ClientBackend, Target};
+use crate::client::backend::ClientBackend;
 use crate::client::key_locks::{KeyGuard, KeyLocks};
 use crate::client::swap::first_of;
 use crate::client::{Client, RETRY_BACKOFF, Session};
@@ -148,8 +148,8 @@ impl Client {
 }
 
 /// Deletes the key `own` of a call that has ended, unless the key may have been granted to another call since its mod revision was
-/// `modified`. The deletion at that mod revision is retried after transient errors, if [`is_late_deletion_safe`] allows it. `prefix` is
-/// that of the queue, and `guard` keeps other calls in this process from using the key.
+/// `modified`. The deletion at that mod revision is retried after transient errors. `prefix` is that of the queue, and `guard`
+/// keeps other calls in this process from using the key.
 pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &Bytes, modified: i64, guard: KeyGuard) -> Result<()> {
     // Every deletion also requires that the key still has its create revision (`held_condition`).
     let delete_if = |condition| TxnRequest::new().when(own.held_condition()).when(condition).then(DeleteRangeRequest::key(&own.key));
@@ -172,21 +172,7 @@ pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &B
     let mut backoff = RETRY_BACKOFF;
     while outcome.as_ref().is_err_and(Error::is_transient) {
         client.sleep(backoff.next_jittered()).await?;
-        match is_late_deletion_safe(client) {
-            Some(true) => outcome = client.txn(txn.clone()).await,
-            Some(false) => break,
-            None => {}
-        }
+        outcome = client.txn(txn.clone()).await;
     }
     outcome.map(drop)
-}
-
-/// Whether a failed deletion may be retried; `None` if that is not known yet.
-///
-/// By the time of a retry, the caller may have been granted the key at another member. The retry spares that key only if the other member
-/// has rewritten it. Releases before 0.1.7 grant an existing key without writing it, so a retry is unsafe if any member runs one of them.
-/// On a client node, which has no member in its process, a retry is safe, because the node's callers have no other endpoint to call.
-fn is_late_deletion_safe(client: &Client) -> Option<bool> {
-    let Target::InProcess(local) = client.backend.nearest() else { return Some(true) };
-    local.inspect(|api| api.member.do_peers_rewrite_queue_keys(), |_| None)
 }

@@ -109,8 +109,7 @@ impl Admin {
         let extension = Extension { command, ..Extension::default() };
         let reply = self.dialer.client(url).exchange(REQUEST_TIMEOUT, None, &NodeRequest::Present { from: None }, extension).await;
         let outcome = reply.map_err(|status| status.message().to_owned())?.extension.outcome.unwrap_or_default();
-        let unreported =
-            "it is still starting, or runs release 0.1.3 or earlier: name a server's client URL or KV_HEALTH_PORT in --endpoints";
+        let unreported = "it is still starting: name a server's client URL or KV_HEALTH_PORT in --endpoints";
         serde_json::from_str(&outcome.status_json).map_err(|_| unreported.into())
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
+use tonic::Status;
 
 use super::{Admin, REQUEST_TIMEOUT};
 use crate::embed::bootstrap::client::{self, NodeClient, Reply};
@@ -19,7 +20,8 @@ use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse
 use crate::embed::cluster::refusal::NO_SOURCE;
 use crate::embed::recovery::answers::{self, Answer, Decision};
 use crate::error::{Error, Result};
-use crate::member::membership::promotion::ineligible;
+use crate::member::membership::promotion::{ineligible, reason};
+use crate::net::peer::release::TooOld;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
 use crate::proto::recovery::SurveyRequest;
@@ -46,6 +48,8 @@ pub(super) struct Census {
     pub failures: BTreeMap<String, String>,
     /// A warning for each address in `failures` whose node responded at first, but then failed to report its sources.
     incomplete: Vec<String>,
+    /// The refusal of a node whose release is too old. It may have the newest data, so it must not be mistaken for a lost node.
+    too_old: Option<TooOld>,
     /// The time at which the last answer arrived. `survey_sources` measures the age of the answers from this time, so that only the wait
     /// for silent nodes makes them stale. Measured from the survey's start, a slow backup store would make them stale too, and a second
     /// survey would be just as slow.
@@ -66,9 +70,9 @@ enum Surveyed {
     Answer(Box<Answer>),
     Unbound,
     /// The node did not respond. Holds the error.
-    Silent(String),
+    Silent(Status),
     /// The node responded, but the request for its sources then failed with this error.
-    Incomplete(String),
+    Incomplete(Status),
 }
 
 impl Census {
@@ -115,14 +119,16 @@ impl Census {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.incomplete.clone();
         for answer in self.answers() {
-            let found = answer.survey.iter().flat_map(|survey| &survey.warnings);
-            warnings.extend(found.map(|warning| format!("node {}: {warning}", answer.who.name)));
+            warnings.extend(answer.survey.warnings.iter().map(|warning| format!("node {}: {warning}", answer.who.name)));
         }
         warnings
     }
 
     /// Derives the recovery's next step from the answers. `keep` is the operator's choice between diverged histories.
     pub fn decide(&self, keep: Option<&str>) -> Result<Decision> {
+        if let Some(old) = &self.too_old {
+            return Err(ineligible(reason::NOT_READY, old.to_string()));
+        }
         if self.answers.is_empty() {
             let unbound = self.unbound.iter().map(|url| format!("{url}: it belongs to no cluster"));
             let failures = self.failures.iter().map(|(url, failure)| format!("{url}: {failure}"));
@@ -148,7 +154,7 @@ impl Admin {
         // Ask the nodes again if their answers have become stale during the wait for silent nodes. The second survey skips all addresses
         // that have failed, so it is quick. Also ask again if a node has found a damaged backup. The second request names that backup, so
         // that the other nodes which share the store can skip it.
-        let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
+        let damaged: Vec<String> = first.answers().flat_map(|answer| answer.survey.damaged.clone()).collect();
         if damaged.is_empty() && first.last_answer.is_none_or(|at| at.elapsed() < ANSWER_AGE_MAX) {
             return first;
         }
@@ -157,6 +163,7 @@ impl Admin {
         let mut second = self.survey(urls, &skipped, &Scope::Sources { damaged }).await;
         second.failures.extend(first.failures);
         second.incomplete.extend(first.incomplete);
+        second.too_old = second.too_old.or(first.too_old);
         second
     }
 
@@ -182,7 +189,7 @@ impl Admin {
                     census.last_answer = Some(Instant::now());
                     if let Scope::Sources { .. } = scope {
                         let servers = answer.view.servers.iter().map(|server| &server.peer_url);
-                        for named in servers.chain(answer.survey.iter().flat_map(|survey| &survey.nodes)) {
+                        for named in servers.chain(&answer.survey.nodes) {
                             if seen.len() < ADDRESSES_MAX && seen.insert(named.clone()) {
                                 queued.push(named.clone());
                             }
@@ -196,10 +203,12 @@ impl Admin {
                 Surveyed::Unbound => {
                     census.unbound.insert(url);
                 }
-                Surveyed::Silent(failure) => {
-                    census.failures.insert(url, failure);
+                Surveyed::Silent(status) => {
+                    census.too_old = census.too_old.or(TooOld::of(&status).cloned());
+                    census.failures.insert(url, status.message().to_owned());
                 }
-                Surveyed::Incomplete(failure) => {
+                Surveyed::Incomplete(status) => {
+                    let failure = status.message().to_owned();
                     census.incomplete.push(format!("the node at {url} answers, but has not reported its data: {failure}"));
                     census.failures.insert(url, failure);
                 }
@@ -216,10 +225,9 @@ impl Admin {
                 // that the node answers at all: `Present` asks only for its identity and its view of the cluster, with the short
                 // `client::REQUEST_TIMEOUT`.
                 if let Err(status) = client.request(None, &NodeRequest::Present { from: None }).await {
-                    return Surveyed::Silent(status.message().to_owned());
+                    return Surveyed::Silent(status);
                 }
 
-                // Without `knows_timelines`, the node would offer only the sources of its own timeline.
                 let request =
                     SurveyRequest { with_sources: true, knows_timelines: true, damaged: damaged.clone(), ..SurveyRequest::default() };
                 ask(&mut client, request, REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Incomplete)
@@ -231,22 +239,33 @@ impl Admin {
 /// Sends a request to one node, and repeats it while the answer is partial because the node is still reading its backup store.
 ///
 /// # Errors
-/// The message of a request that has failed or timed out.
-async fn ask(client: &mut NodeClient, request: SurveyRequest, timeout: Duration) -> Result<Surveyed, String> {
+/// The status of a request that has failed or timed out.
+async fn ask(client: &mut NodeClient, request: SurveyRequest, timeout: Duration) -> Result<Surveyed, Status> {
     loop {
         // The survey travels as an extension of a `Present` request. A node that belongs to a cluster answers with `NodeResponse::Present`.
         // Any other response means that the node is unbound.
         let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
         let reply =
             client.exchange(timeout, None, &NodeRequest::Present { from: None }, Extension { command, ..Extension::default() }).await;
-        let Reply { response, extension, .. } = reply.map_err(|status| status.message().to_owned())?;
+        let Reply { response, extension, .. } = reply?;
         let NodeResponse::Present { who, standing, known, .. } = response else { return Ok(Surveyed::Unbound) };
 
-        let survey = extension.outcome.and_then(|outcome| outcome.survey);
-        if survey.as_ref().is_none_or(|survey| !survey.is_partial) {
+        let survey = extension.outcome.and_then(|outcome| outcome.survey).ok_or_else(|| Status::aborted("it has refused the survey"))?;
+        if !survey.is_partial {
             let is_server = standing == NodeStanding::Server;
             let report = extension.report.unwrap_or_default();
             return Ok(Surveyed::Answer(Box::new(Answer { who, view: known, is_server, report, survey })));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_of_an_old_release_prevents_a_plan() {
+        let refusal = Census { too_old: Some(TooOld::unnamed("node b")), ..Census::default() }.decide(None).unwrap_err();
+        assert!(matches!(&refusal, Error::Ineligible { reason, .. } if reason == reason::NOT_READY), "{refusal}");
     }
 }

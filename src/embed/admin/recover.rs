@@ -118,7 +118,7 @@ impl Subject {
         // Look the builder up by its URL, because it gets a new id when it installs the new cluster.
         let (url, NodeInfo { name, .. }) = self.nodes.iter().find(|(_, node)| node.node == builder)?;
         let (_, node) = census.answers.values().find(|(at, _)| at == url)?;
-        let survey = node.survey.as_ref()?;
+        let survey = &node.survey;
         if survey.is_rebuilding {
             return None;
         }
@@ -200,7 +200,7 @@ impl Admin {
     /// | `NoSource` | no node has the cluster's data, or a backup of it |
     /// | `Ambiguous` | the nodes belong to unrelated clusters with different `JOIN` lists |
     /// | `NotSupervised` | the node with the newest data was started with [`Node::start`](crate::embed::Node::start) |
-    /// | `NotReady` | a server runs release 0.1.3 or earlier |
+    /// | `NotReady` | a node runs a release that is too old to take part |
     pub async fn plan_recovery(&self) -> Result<RecoveryPlan> {
         with_runtime(self.plan(None)).await
     }
@@ -416,7 +416,7 @@ impl Transport for Nodes<'_> {
         // `assess` returns `None` until the resulting cluster has a quorum.
         Ok(match answers::assess(&joined, &names, subject.kept.is_some()) {
             Some(progress) => Observation::Serving(progress),
-            None if census.answers().flat_map(|answer| &answer.survey).any(|survey| survey.is_rebuilding) => Observation::Building,
+            None if census.answers().any(|answer| answer.survey.is_rebuilding) => Observation::Building,
             None => Observation::Absent,
         })
     }

@@ -211,12 +211,11 @@ pub(in crate::embed) fn stage(
     if options.rejoin {
         // The restore has recorded the new timeline's forks, newest first, in the staged server's verdict file.
         let forks = staged_server(data_dir).verdicts()?.and_then(|file| file.timeline).unwrap_or_default().forks;
-        // A fork claims a cluster if the new timeline replaces that cluster. But release 0.1.5 also recorded a claim when it restored a
-        // mere copy. So a claim is followed only if an operator stands behind it: by passing `--rejoin` to this restore, or by confirming a
+        // A fork claims a cluster if the new timeline replaces that cluster. But data of 0.1.5 has a claim even if it is a mere
+        // copy. So a claim is followed only if an operator stands behind it: by passing `--rejoin` to this restore, or by confirming a
         // recovery, which sets `fork.decision` above 0.
         let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
-        // The lost clusters come last, because release 0.1.4 expects the backup's cluster at the end of the list.
-        // A cluster that is already listed moves to the end.
+        // The most recent cluster comes last. A cluster that is already listed moves to the end.
         for cluster_id in claimed.map(|fork| fork.cluster_id).chain(lost_clusters(data_dir, &server)?) {
             adopts.retain(|id| *id != cluster_id);
             adopts.push(cluster_id);

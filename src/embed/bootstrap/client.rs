@@ -1,7 +1,7 @@
 //! Requests to another node's peer port.
 //!
 //! If the nodes share a token, each message is *sealed*: it carries an HMAC under that token. Each message also has an *extension*, the
-//! optional fields that later releases have added, such as the sender's report about itself.
+//! fields that are not a part of the bootstrap, such as the sender's report about itself.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,16 +10,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 
-use super::paxos::{NodeId, NodeRequest, NodeResponse};
+use super::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse};
 use super::token::{Kind, Token};
 use super::wire;
 use crate::api::peer::BOOTSTRAP_CALL;
 use crate::member::{drift_ms, wall_clock_ms};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::peer::PeerChannel;
+use crate::net::peer::release::{self, TooOld};
 use crate::net::tls::{NodeIdentity, NodeTls};
 use crate::proto::bootstrap::Envelope;
-use crate::proto::node::Extension;
+use crate::proto::node::{Extension, Report};
 use crate::util::sync::lock;
 
 /// Timeout for connecting, including TLS and the peer's first byte. After that the attempt is abandoned and retried.
@@ -46,6 +47,13 @@ pub(crate) fn host_port(url: &str) -> &str {
 /// Whether a URL uses TLS.
 pub(crate) fn is_tls(url: &str) -> bool {
     url.starts_with("https://")
+}
+
+/// Returns the report of the node `who`, unless that node's [release] is too old.
+pub(crate) fn check_release<'a>(who: &NodeInfo, report: Option<&'a Report>) -> Result<&'a Report, TooOld> {
+    let peer = format_args!("node {}", who.name);
+    let report = report.ok_or_else(|| TooOld::unnamed(peer))?;
+    release::check(peer, &report.version).map(|()| report)
 }
 
 /// The credentials that a node uses to connect to other nodes.
@@ -95,7 +103,7 @@ impl Dialer {
     }
 }
 
-/// A response with its extension, which is empty if the node runs a release that predates extensions.
+/// A response with its extension.
 pub(crate) struct Reply {
     pub response: NodeResponse,
     pub extension: Extension,
@@ -132,7 +140,7 @@ impl NodeClient {
     /// Sends a request, addressed to a specific node if `to` is set, and waits for the response.
     ///
     /// # Errors
-    /// Fails if the node does not respond, or if its response cannot be trusted.
+    /// Fails if the node does not respond, if its response cannot be trusted, or if its [release] is too old.
     pub async fn request(&mut self, to: Option<NodeId>, request: &NodeRequest) -> Result<Reply, Status> {
         self.exchange(REQUEST_TIMEOUT, to, request, Extension::default()).await
     }
@@ -189,6 +197,11 @@ impl NodeClient {
             self.channel = self.dialer.channel(&self.seen);
         }
 
+        // The bootstrap still learns of the cluster of an old node, or it might create a second one.
+        if let NodeResponse::Present { who, .. } = &response {
+            check_release(who, extension.report.as_ref())?;
+        }
+
         // The other node has read its clock between `asked` and now, which bounds the offset. If any of the three times is unknown, assume
         // an offset of 0.
         let their_clock = extension.report.as_ref().and_then(|report| report.clock_ms);
@@ -219,5 +232,19 @@ impl NodeClient {
             }
             connected => connected,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::paxos::node_info;
+    use super::*;
+
+    #[test]
+    fn node_needs_a_report_of_a_supported_release() {
+        let is_admitted =
+            |version: &str| check_release(&node_info(1), Some(&Report { version: version.into(), ..Report::default() })).is_ok();
+        assert_eq!(["0.1.7", "0.1.8", env!("CARGO_PKG_VERSION")].map(is_admitted), [false, true, true]);
+        assert!(check_release(&node_info(1), None).is_err());
     }
 }

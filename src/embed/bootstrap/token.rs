@@ -113,9 +113,9 @@ mod tests {
         }
     }
 
-    /// Nodes must interoperate with the first release. The short and the long token are hashed differently.
+    /// Nodes of 0.1.8 compute these seals. The short and the long token are hashed differently.
     #[test]
-    fn seals_match_first_release() {
+    fn seals_are_stable() {
         let envelope = Envelope {
             version: 1,
             to: Bytes::from_static(&[7; 16]),

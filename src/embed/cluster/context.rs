@@ -300,8 +300,8 @@ impl NodeContext {
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
-        // A restored cluster that will never serve is *abandoned*, and must not attract other nodes. Nodes of releases up to 0.1.4 join a
-        // restored cluster whenever its `origin` tells them to, so an abandoned cluster reports no origin.
+        // A restored cluster that will never serve is *abandoned*. It reports no origin, so that other nodes and `recover` count it neither
+        // as a successor nor as an older cluster.
         let profile = self.profile();
         if !profile.abandoned.is_empty() {
             origin = None;

@@ -42,7 +42,7 @@ impl Record {
     pub(in crate::embed) fn unrevoked_credentials(&self, authority_time: SystemTime) -> impl Iterator<Item = (&String, &Credentials)> {
         // The trusted CAs are ordered oldest first. Credentials of an earlier generation come from a CA that has been retired.
         let oldest = self.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
-        // Check the removed nodes too, because an earlier release records a revocation only there.
+        // Check the removed nodes too, because a stored record may have a revocation only there.
         let issued = self.ledger.iter().flat_map(Ledger::issued);
         issued.filter(move |(id, entry)| !entry.is_revoked && !self.removed_nodes.contains_key(*id) && entry.generation >= oldest)
     }

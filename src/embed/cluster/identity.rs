@@ -60,13 +60,12 @@ pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'
 #[derive(Clone, Copy)]
 pub(in crate::embed) struct Run<'a> {
     pub who: &'a NodeInfo,
-    /// 0 for releases before 0.1.3, whose runs differ only by their addresses.
     pub session: u64,
 }
 
 impl<'a> Run<'a> {
-    pub fn new(who: &'a NodeInfo, report: Option<&Report>) -> Run<'a> {
-        Run { who, session: report.map_or(0, |report| report.session) }
+    pub fn new(who: &'a NodeInfo, report: &Report) -> Run<'a> {
+        Run { who, session: report.session }
     }
 
     /// Whether these are different runs of one node.

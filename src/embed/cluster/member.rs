@@ -3,7 +3,7 @@
 //! The *decision* is the outcome of the bootstrap: a unique id, and the *founders*, which are the cluster's first servers.
 //!
 //! The founders' member ids and the cluster id are derived from the peer URLs and the cluster's token (etcd's `initial-cluster-token`, not
-//! `KV_TOKEN`), by the scheme of the first release ([`IdScheme::Sha256`] explains why). The token is the decision's id. So the derived ids
+//! `KV_TOKEN`), by [`IdScheme::Sha256`]. The token is the decision's id. So the derived ids
 //! are unique too, and every founder can compute the ids of all founders.
 //!
 //! A founder whose disk was wiped cannot regain its member id, even at the same address: it has a new node id, which the decision does not

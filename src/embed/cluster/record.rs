@@ -134,7 +134,7 @@ impl Record {
     fn digest(&self) -> RecordDigest {
         let hash = |bytes: Vec<u8>| Bytes::copy_from_slice(&Sha256::digest(bytes));
         let mut public = self.public();
-        // The ledger has its own hash, because releases up to 0.1.2 drop it, and must still arrive at the same hash for the rest.
+        // The ledger has its own hash, as in the reports of 0.1.8.
         let ledger = public.ledger.take().unwrap_or_default();
         RecordDigest { record: hash(public.encode_to_vec()), ledger: hash(ledger.encode_to_vec()) }
     }

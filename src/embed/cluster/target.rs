@@ -5,7 +5,7 @@
 //! `KV_SERVERS` changes.
 //!
 //! The target is not part of the *cluster record*, which holds the other facts that nodes share. The reason is that servers compare a hash
-//! of that record, and earlier releases must be able to reproduce the hash.
+//! of that record, and servers of 0.1.8 must be able to reproduce the hash.
 //!
 //! # Invariants
 //! - The desired number of servers is never above [`SERVERS_MAX`]. Within that limit, it is never below an explicit `KV_SERVERS`.

@@ -31,7 +31,7 @@ pub(in crate::embed) const UNASSESSED: &str = "no server has reported the state 
 
 /// The assessment of how far the servers are from their desired state. Its `pending` describes the remaining work, and is empty if there is
 /// none. A server makes its own assessment, and a client uses the latest that a server has reported. `None` if it is not known, as while
-/// the node starts, or with servers of an earlier release.
+/// the node starts.
 pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
     let at_risk = |pending: &str| Some(Assessment { pending: pending.into(), is_at_risk: true, ..Assessment::default() });
     if node.role() == Role::Server {

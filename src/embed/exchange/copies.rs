@@ -18,29 +18,30 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::compat;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{self, Accused, Run};
 use crate::proto::node::{Extension, Report};
-use crate::proto::recovery::ServerProfile;
 
 /// How long a node's previous address has to answer. It must be shorter than the timeout with which nodes poll each other, because this
 /// check runs while the polling node waits for its response.
 pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Handles a response which says that another process has this node's id.
-pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, their_view: &ClusterView, extension: &Extension) {
+pub(super) async fn consider_accusation(
+    node: &NodeContext,
+    from: &NodeInfo,
+    their_view: &ClusterView,
+    report: &Report,
+    extension: &Extension,
+) {
     let Some(view) = node.known().filter(|view| view.decision.cluster == their_view.decision.cluster) else { return };
     note_duplicate(node, &node.me().name, [&extension.holder, &node.me().peer_url]);
 
     let has_leader = node.server.has_leader();
     let accused = Accused { who: node.me(), role: node.role(), has_leader, view: &view };
     // The accuser must have a leader, and must not be a copy itself.
-    if extension.has_leader
-        && accused.believes(from, their_view)
-        && other_process_of(node, Run::new(from, extension.report.as_ref()), &view).await.is_none()
-    {
+    if extension.has_leader && accused.believes(from, their_view) && other_process_of(node, Run::new(from, report), &view).await.is_none() {
         node.depart(Departure::Copied);
     }
 }
@@ -49,22 +50,15 @@ pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, the
 pub(in crate::embed) struct Identified {
     pub who: NodeInfo,
     pub view: ClusterView,
-    /// `None` from releases up to 0.1.1.
-    pub report: Option<Report>,
+    pub report: Report,
 }
 
-impl Identified {
-    pub fn profile(&self) -> Option<ServerProfile> {
-        Some(compat::profile(&self.who, Some(&self.view), self.report.as_ref()?))
-    }
-}
-
-/// Asks the node at a URL who it is, without announcing this node. `None` if it is silent, or belongs to no cluster.
+/// Asks the node at a URL who it is, without announcing this node. `None` if it is silent, too old, or has no cluster.
 pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<Identified> {
     let mut client = node.client(url.to_owned());
     let reply = timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()?.ok()?;
     let NodeResponse::Present { who, known, .. } = reply.response else { return None };
-    Some(Identified { who, view: known, report: reply.extension.report })
+    Some(Identified { who, view: known, report: reply.extension.report? })
 }
 
 /// The URL of another process with the sender's id, if one still runs where that node was last known.
@@ -94,20 +88,19 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
 /// The node at a URL, if it is another run of the same node.
 pub(super) async fn twin_at(node: &NodeContext, url: &str, run: Run<'_>) -> Option<NodeInfo> {
     let Identified { who, report, .. } = identify(node, url).await?;
-    Run::new(&who, report.as_ref()).is_twin_of(run).then_some(who)
+    Run::new(&who, &report).is_twin_of(run).then_some(who)
 }
 
 /// Handles a response with this node's own id.
-pub(in crate::embed) fn meet_twin(node: &NodeContext, who: &NodeInfo, report: Option<&Report>) {
+pub(in crate::embed) fn meet_twin(node: &NodeContext, who: &NodeInfo, twin: &Report) {
     let own = node.report();
-    let twin = report.cloned().unwrap_or_default();
     if twin.session == own.session {
         // This node has reached itself.
         return;
     }
 
     note_duplicate(node, &node.me().name, [&who.peer_url, &node.me().peer_url]);
-    if identity::yields_to(&own, &twin) {
+    if identity::yields_to(&own, twin) {
         node.depart(Departure::Copied);
     }
 }

@@ -14,7 +14,6 @@
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::compat;
 use super::copies::identify;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, Role};
 use crate::embed::bootstrap::wire;
@@ -81,9 +80,9 @@ async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &
     let asked: Vec<_> = ours.servers.iter().map(|server| identify(node, &server.peer_url)).collect();
     let mut found = join_all(asked).await.into_iter().flatten();
     found.any(|server| {
-        let is_ours =
-            server.view.decision.cluster == ours.decision.cluster && server.report.as_ref().is_some_and(|report| report.member != 0);
-        is_ours && !matches!(verdict_of(server.profile().and_then(|profile| profile.log_summary).as_ref(), successor), Verdict::Join(_))
+        let is_ours = server.view.decision.cluster == ours.decision.cluster && server.report.member != 0;
+        is_ours
+            && !matches!(verdict_of(server.report.profile.and_then(|profile| profile.log_summary).as_ref(), successor), Verdict::Join(_))
     })
 }
 
@@ -102,16 +101,9 @@ pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
 
 /// Handles a node of another cluster. Applies the rule first. If the verdict is `Apart`, this node's cluster may still become read-only, as
 /// the module docs describe.
-pub(super) async fn meet_foreign(
-    node: &NodeContext,
-    ours: &ClusterView,
-    who: &NodeInfo,
-    cluster: u128,
-    view: Option<&ClusterView>,
-    theirs: &Report,
-) {
-    let profile = compat::profile(who, view, theirs);
-    let verdict = apply_rule(node, ours, cluster, &profile, theirs).await;
+pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, who: &NodeInfo, cluster: u128, theirs: &Report) {
+    let Some(profile) = &theirs.profile else { return };
+    let verdict = apply_rule(node, ours, cluster, profile, theirs).await;
     // A *rival* is a cluster from which this one has diverged. Remember its nodes: a recovery must find them, and `JOIN` may lack them.
     if node.profile().rivals.iter().any(|rival| rival.cluster_id() == profile.cluster_id) {
         node.rivals.note(who.clone(), theirs.clone());
@@ -130,9 +122,7 @@ pub(super) async fn meet_foreign(
         return;
     }
 
-    // Releases up to 0.1.3 do not send `has_quorum`.
-    let has_quorum = theirs.has_quorum.unwrap_or_else(|| compat::has_quorum(theirs));
-    if !has_quorum {
+    if !theirs.has_quorum() {
         // The older cluster gets a claim, which expires unless further messages renew it.
         node.claims.renew(Instant::now(), cluster);
         apply_claims(node).await;

@@ -126,7 +126,7 @@ fn ask_around(node: &NodeContext, urls: BTreeSet<String>) -> impl Stream<Item = 
 pub(in crate::embed) async fn profiles(node: &NodeContext) -> Vec<ServerProfile> {
     let mut urls = node.known().map(|known| known_urls(node, &known)).unwrap_or_default();
     urls.extend(node.roster.recent_servers().into_iter().map(|server| server.who.peer_url));
-    ask_around(node, urls).collect::<Vec<_>>().await.iter().filter_map(Identified::profile).collect()
+    ask_around(node, urls).collect::<Vec<_>>().await.into_iter().filter_map(|found| found.report.profile).collect()
 }
 
 /// Applies the recovery rule to the nodes that answer. Stops waiting for answers as soon as one reports that this cluster has a quorum, as
@@ -137,7 +137,7 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
     let collect = async {
         let mut asked = ask_around(node, known_urls(node, known));
         while let Some(found) = asked.next().await {
-            let has_quorum = is_ours(&found) && found.report.as_ref().is_some_and(|report| report.has_quorum == Some(true));
+            let has_quorum = is_ours(&found) && found.report.has_quorum();
             answers.push(found);
             if has_quorum {
                 return true;
@@ -151,11 +151,11 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
     // Adopt this cluster's verdicts before judging other clusters.
     answers.sort_by_key(|found| !is_ours(found));
     for found in &answers {
-        let (Some(report), Some(profile)) = (&found.report, found.profile()) else { continue };
+        let Some(profile) = &found.report.profile else { continue };
         if is_ours(found) {
-            adopt_verdicts(node, report).await;
+            adopt_verdicts(node, &found.report).await;
         } else {
-            apply_rule(node, known, found.view.decision.cluster, &profile, report).await;
+            apply_rule(node, known, found.view.decision.cluster, profile, &found.report).await;
         }
     }
     Peers { has_leader: has_quorum, ..Peers::default() }
@@ -163,8 +163,6 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
 
 /// Holds back a restored cluster that has never served, until neither the backup store nor a node shows that its predecessor runs. If the
 /// predecessor turns out to run, the restored cluster is *abandoned*: it must never serve. `show` gets the reason for a wait.
-///
-/// Call this before the peer port opens, because nodes of release 0.1.4 or earlier leave the predecessor at any answer from that port.
 pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
     let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return };
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
@@ -198,8 +196,7 @@ async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerPr
     found.extend(ask_around(node, further).collect::<Vec<_>>().await);
 
     // Keep only servers: a client reports the member id 0.
-    found.retain(|answer| answer.report.as_ref().is_some_and(|report| report.member != 0));
-    found.iter().filter_map(Identified::profile).collect()
+    found.into_iter().filter(|answer| answer.report.member != 0).filter_map(|answer| answer.report.profile).collect()
 }
 
 /// Finds another cluster for a node that has left its own for a successor, but cannot reach that successor, which may itself have been lost
@@ -212,15 +209,13 @@ pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
         let mut found: Vec<Identified> = ask_around(node, node.join_urls().into_iter().collect()).collect().await;
 
         // Ignore a cluster that has another `JOIN` list and replaces no cluster: it is a stranger at a reused address. `adopts` lists the
-        // clusters that a restored cluster replaces. An answer without a report, from an early release, is kept.
+        // clusters that a restored cluster replaces.
         let join_digest = node.report().join_digest;
         let replaces_another = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
-        found.retain(|answer| answer.report.as_ref().is_none_or(|report| report.join_digest == join_digest || replaces_another(report)));
+        found.retain(|answer| answer.report.join_digest == join_digest || replaces_another(&answer.report));
 
         // The awaited successor ranks first, so the node keeps waiting if it answers. Among the others, a cluster with a quorum is best.
-        let best = found
-            .iter()
-            .max_by_key(|answer| (answer.view.decision.cluster == awaited, answer.report.as_ref().and_then(|report| report.has_quorum)));
+        let best = found.iter().max_by_key(|answer| (answer.view.decision.cluster == awaited, answer.report.has_quorum()));
         if let Some(other) = best.map(|answer| answer.view.decision.cluster).filter(|cluster| *cluster != awaited) {
             return other;
         }

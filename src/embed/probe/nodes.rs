@@ -39,6 +39,8 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::pace::Slowdown;
 use crate::embed::config::EmbedConfig;
 use crate::embed::exchange;
+use crate::error::Error;
+use crate::net::peer::release::TooOld;
 use crate::util::sync::lock;
 
 /// How often the schedule is checked.
@@ -225,12 +227,9 @@ impl PeerTable {
             let is_due =
                 !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
             if is_due {
-                // A server that reports no node count may be of an earlier release, which expects polls at the full rate.
-                let is_server = matches!(entry.answer, Some(Ok(NodeResponse::Present { standing: NodeStanding::Server, .. })));
-                let announced = if is_server && entry.nodes == 0 { Slowdown::default() } else { schedule.slowdown };
                 entry.asked = Some(now);
                 entry.is_pending = true;
-                entry.announced = announced;
+                entry.announced = schedule.slowdown;
             }
             is_due
         };
@@ -305,6 +304,9 @@ impl NodeProber {
                             let due = asked.take_due(&node.roster.recent_servers(), reply.response.who());
                             copies.extend(due.map(|server| clients::copy(node, server)));
                         }
+                    }
+                    if let Some(old) = reply.as_ref().err().and_then(TooOld::of) {
+                        node.log_failure("poll a node", Err(Error::failed(old)));
                     }
                     lock(&self.table).note(client.url(), reply, Instant::now());
                     connections.insert(client.url().to_owned(), client);

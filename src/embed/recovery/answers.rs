@@ -9,7 +9,7 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::refusal::{AMBIGUOUS, HAS_QUORUM, NO_SOURCE, NOT_SUPERVISED};
 use crate::embed::cluster::target;
 use crate::error::Result;
-use crate::member::membership::promotion::{ineligible, reason};
+use crate::member::membership::promotion::ineligible;
 use crate::proto::node::survey::ServerState;
 use crate::proto::node::{Report, Survey};
 use crate::proto::recovery::Source;
@@ -30,8 +30,7 @@ pub(in crate::embed) struct Answer {
     pub view: ClusterView,
     pub is_server: bool,
     pub report: Report,
-    /// `None` from release 0.1.3 or earlier, which cannot be surveyed.
-    pub survey: Option<Survey>,
+    pub survey: Survey,
 }
 
 impl Answer {
@@ -47,28 +46,21 @@ impl Answer {
 
     /// Whether the node has a server that runs, or is about to.
     fn is_up(&self) -> bool {
-        self.survey.as_ref().map_or(self.is_server, |survey| matches!(survey.server(), ServerState::Starting | ServerState::Running))
+        matches!(self.survey.server(), ServerState::Starting | ServerState::Running)
     }
 
     pub fn sources(&self) -> impl Iterator<Item = &Source> {
-        self.survey.iter().flat_map(|survey| &survey.sources)
-    }
-
-    /// Whether the cluster has its own CA, and this node lacks its key. A node without a survey is assumed to lack it.
-    pub fn lacks_ca_key(&self) -> bool {
-        self.survey.as_ref().is_none_or(|survey| survey.lacks_ca_key)
+        self.survey.sources.iter()
     }
 
     /// This node as an input to the plan. `has_majority` says whether a majority of its cluster's voters is up.
     fn participant(&self, has_majority: bool) -> Participant {
         let profile = self.report.profile.clone().unwrap_or_default();
 
-        // Releases up to 0.1.4 send no profile, and cannot choose a side.
-        let can_choose_side = self.report.profile.is_some();
         // The plan prefers the node with the highest `suitability` among those with equal data. Each merit is one bit of that number, the
         // most important first, so each merit outweighs all that follow it.
         // A *supervised* node changes its role by itself. An *ineligible* node must not be a server.
-        let merits = [self.report.is_supervised, !self.lacks_ca_key(), can_choose_side, !self.report.is_ineligible];
+        let merits = [self.report.is_supervised, !self.survey.lacks_ca_key, !self.report.is_ineligible];
         let suitability = merits.into_iter().fold(0, |bits, merit| 2 * bits + u8::from(merit));
 
         Participant {
@@ -145,7 +137,7 @@ impl Group<'_> {
 /// # Errors
 /// `Ineligible` if a recovery is not needed, not safe, or not possible with this command.
 pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result<Decision> {
-    if let Some(builder) = answers.iter().find(|node| node.survey.as_ref().is_some_and(|survey| survey.is_rebuilding)) {
+    if let Some(builder) = answers.iter().find(|node| node.survey.is_rebuilding) {
         return Ok(Decision::Building(builder.who.node));
     }
     let groups = groups(answers)?;
@@ -156,25 +148,15 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         )
     };
 
-    // A server of an early release cannot be surveyed, yet may have the newest data. So make no plan in the two cases in which its data
-    // could be overlooked:
-    // - A cluster has a majority, but none of its running servers has reported its data. Report that there is nothing to recover.
-    // - A cluster has no majority, and one of its servers has sent no survey. Ask for an upgrade.
-    // Neither case applies to a cluster that was replaced, because its servers leave by themselves.
+    // If a cluster has a majority, but none of its running servers has reported its data, a plan would overlook that data. That does not
+    // apply to a cluster that was replaced, because its servers leave by themselves.
     let is_replaced = |group: &Group<'_>| answers.iter().any(|node| node.replaced_clusters().contains(&group.newest.cluster()));
     let mut participants = Vec::new();
     for group in &groups {
         let has_majority = group.has_majority();
         let is_surveyed = group.nodes.iter().any(|node| node.is_up() && node.sources().any(|source| source.kind() == Kind::Server));
-        if !is_replaced(group) {
-            if has_majority && !is_surveyed {
-                return Err(nothing_to_recover());
-            }
-            if !has_majority && let Some(old) = group.nodes.iter().find(|node| node.is_server && node.survey.is_none()) {
-                let problem =
-                    format!("server {} runs release 0.1.3 or earlier, which cannot take part: upgrade it, or {BY_HAND}", old.who.name);
-                return Err(ineligible(reason::NOT_READY, problem));
-            }
+        if has_majority && !is_surveyed && !is_replaced(group) {
+            return Err(nothing_to_recover());
         }
         participants.extend(group.nodes.iter().map(|node| node.participant(has_majority)));
     }
@@ -204,12 +186,6 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
             // Work also remains while there is a second group, whose nodes have yet to join this cluster.
             return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(nothing_to_recover()) };
         }
-        // The other actions are `Keep` (the side has a quorum, and commits the operator's choice) and `Rebuild` (a new cluster is built
-        // from the side's head). A node without a profile can only rebuild, and only if there is a single side.
-        Some((action, _, node)) if node.report.profile.is_none() && (action == Action::Keep || plan.sides.len() > 1) => {
-            let problem = format!("node {} runs release 0.1.4, which cannot choose a side: upgrade it", node.who.name);
-            return Err(ineligible(reason::NOT_READY, problem));
-        }
         Some((Action::Rebuild, _, node)) if !node.report.is_supervised => {
             return Err(ineligible(
                 NOT_SUPERVISED,
@@ -221,7 +197,7 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
             node: Some(node.who.clone()),
             servers,
             missing: group.missing_servers(),
-            keeps_credentials: !node.lacks_ca_key(),
+            keeps_credentials: !node.survey.lacks_ca_key,
         },
     };
     Ok(Decision::Planned(Box::new(planned)))
@@ -256,7 +232,7 @@ fn groups(answers: &[Answer]) -> Result<Vec<Group<'_>>> {
 
 /// Whether the nodes of one cluster that are up form a majority of its voters. A node that reports a quorum is proof enough.
 fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
-    if nodes.iter().any(|node| node.report.has_quorum == Some(true)) {
+    if nodes.iter().any(|node| node.report.has_quorum()) {
         return true;
     }
     let up: Vec<&Answer> = nodes.iter().copied().filter(|node| node.is_up()).collect();
@@ -264,7 +240,7 @@ fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
     // A view also lists the servers that do not vote yet, so the voters in the most recent log take precedence.
     let log_end = |node: &Answer| node.sources().find(|source| source.kind() == Kind::Server).and_then(|source| source.end);
     // `running` has the end of the log, the id and the voter sets of each running server.
-    let running = up.iter().filter_map(|node| Some((log_end(node)?.rank(), node.who.node, &node.survey.as_ref()?.voter_sets)));
+    let running = up.iter().filter_map(|node| Some((log_end(node)?.rank(), node.who.node, &node.survey.voter_sets)));
     // There are two sets of voters during a change of the membership, and each needs a majority. Without any log, use the view.
     match running.filter(|(.., sets)| !sets.is_empty()).max_by_key(|(end, node, _)| (*end, *node)) {
         Some((.., voter_sets)) => voter_sets.iter().all(|voters| {
@@ -279,7 +255,7 @@ fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
 fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
     let desired_by = |is_server: bool| {
         let asked = nodes.iter().filter(|node| node.is_server == is_server);
-        asked.filter_map(|node| Some(node.survey.as_ref()?.desired_servers)).max().unwrap_or(0)
+        asked.map(|node| node.survey.desired_servers).max().unwrap_or(0)
     };
     let by_servers = desired_by(true);
     let by_clients = desired_by(false);
@@ -298,8 +274,8 @@ fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
 /// Assesses the new cluster, given its nodes and the names of the nodes that have not joined it yet. `is_kept` means that an existing
 /// cluster was kept, instead of a new one built. `None` until a server with a quorum has reported its voters.
 pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bool) -> Option<Progress> {
-    let with_quorum = joined.iter().filter(|node| node.report.has_quorum == Some(true));
-    let servers: Vec<(&Report, &Survey)> = with_quorum.filter_map(|node| Some((&node.report, node.survey.as_ref()?))).collect();
+    let with_quorum = joined.iter().filter(|node| node.report.has_quorum());
+    let servers: Vec<(&Report, &Survey)> = with_quorum.map(|node| (&node.report, &node.survey)).collect();
     // During a change of the membership there are two sets of voters. The smaller one counts, until the change is complete.
     let voters = servers.iter().flat_map(|(_, survey)| &survey.voter_sets).map(|voters| voters.members.len()).min()?;
 
@@ -318,7 +294,7 @@ pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bo
     // Waiting is pointless if the cluster cannot grow, is not going to, or is complete.
     let is_final = lacks_nodes || (is_kept && !is_refilling) || (voters >= desired && pending.is_none());
 
-    let refusal = |node: &&Answer| Some((node.who.name.clone(), node.survey.as_ref()?.write_refusal.clone()?));
+    let refusal = |node: &&Answer| Some((node.who.name.clone(), node.survey.write_refusal.clone()?));
     Some(Progress {
         voters,
         pending: if waiting.is_empty() { pending } else { Some(format!("these nodes have not joined: {}", waiting.join(", "))) },

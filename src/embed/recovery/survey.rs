@@ -58,10 +58,10 @@ fn known_nodes(node: &NodeContext) -> Vec<String> {
     let mut contacts = node.roster.select(|contact| contact.is_recent());
 
     // Include only the nodes of current rivals: `node.rivals` also keeps those of settled divergences, which may belong to any cluster by
-    // now. Releases up to 0.1.4 report no cluster id, so their nodes match any rival.
+    // now.
     let rivals = node.profile().rivals;
     contacts.extend(node.rivals.select(|contact| {
-        rivals.iter().any(|rival| contact.report.profile.as_ref().is_none_or(|profile| profile.cluster_id == rival.cluster_id()))
+        rivals.iter().any(|rival| contact.report.profile.as_ref().is_some_and(|profile| profile.cluster_id == rival.cluster_id()))
     }));
     contacts.into_iter().map(|contact| contact.who.peer_url).collect()
 }
@@ -75,15 +75,6 @@ async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
     let mut inventory = node.recovery.rebuilder.sources.survey(server, request).await;
     if is_outdated {
         inventory.warnings.push("its server's data was rolled back, and is no source".into());
-    }
-
-    // The command of release 0.1.4 compares terms across all sources, so offer it only the sources on this node's timeline.
-    if !request.knows_timelines {
-        let own = node.profile();
-        let timeline = own.log_summary.map_or(0, |log_summary| log_summary.timeline);
-        inventory
-            .sources
-            .retain(|source| source.log_summary.as_ref().is_some_and(|log_summary| log_summary.is_on(own.cluster_id, timeline)));
     }
     inventory
 }

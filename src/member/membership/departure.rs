@@ -16,7 +16,7 @@
 use super::ClusterMembership;
 use crate::error::Result;
 use crate::member::context::LEADER_RETRY;
-use crate::proto::stream::MembersRequest;
+use crate::proto::peer::MembersRequest;
 use crate::raft::Membership;
 use crate::runtime::tasks::join_few;
 

@@ -17,10 +17,11 @@ use tokio::time::Instant;
 use super::ClusterMembership;
 use crate::error::Result;
 use crate::member::peer_monitor::wall_clock_ms;
+use crate::net::peer::release::PROTOCOL;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
-use crate::proto::peer::{ListedMember, MembersResponse};
-use crate::proto::stream::{BackupSetup, Condition, Lane, MembersRequest};
+use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
+use crate::proto::stream::{BackupSetup, Condition, Lane};
 use crate::raft::voters::is_voter;
 use crate::storage::dir;
 use crate::telemetry::status::ServerAnswer;
@@ -74,12 +75,9 @@ impl ClusterMembership {
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
-        let is_disk_full = self.fitness.is_disk_full();
 
-        // The condition is this member's report on its health, which the transport keeps in encoded form. Add the backup settings to it:
-        // concatenating two protobuf messages merges them.
-        let backups = Condition { backups: self.ctx.counters().backups.setup().clone(), ..Condition::default() };
-        let condition = Some([&self.ctx.network.transport.encoded_condition()[..], &backups.encode_to_vec()].concat().into());
+        let backups = self.ctx.counters().backups.setup().clone();
+        let condition = Some(Condition { backups, ..self.ctx.network.transport.condition() }.encode_to_vec().into());
 
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
@@ -93,7 +91,6 @@ impl ClusterMembership {
 
         let dir::Identity { cluster_id, member_id, .. } = self.ctx.identity;
         let unix_ms = wall_clock_ms();
-        // `knows_users` and `rewrites_queue_keys` announce features of this release; earlier releases leave them unset.
         Ok(MembersResponse {
             cluster_id,
             member_id,
@@ -103,7 +100,7 @@ impl ClusterMembership {
             rewrites_queue_keys: true,
             applied,
             unix_ms,
-            is_disk_full,
+            protocol: PROTOCOL,
             condition,
             timeline: Some(known.timeline().clone()),
         })

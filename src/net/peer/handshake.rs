@@ -2,7 +2,7 @@
 //! has the ids of both members, and names the stream's *lane*: control, log or bulk.
 //!
 //! ```text
-//! GET /quorate/stream, Upgrade: quorate-stream/1  ->  101 Switching Protocols, or 404 from a release without streams
+//! GET /quorate/stream, Upgrade: quorate-stream/1  ->  101 Switching Protocols, unless a proxy refuses the upgrade
 //! hello {cluster, from, to, lane}                 ->  hello, or a goodbye with the reason for a refusal
 //! ```
 

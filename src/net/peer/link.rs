@@ -35,6 +35,7 @@ use crate::util::sync::lock;
 
 mod dial;
 mod ping;
+mod release;
 mod stream;
 
 use stream::{PendingCall, Stream};
@@ -58,8 +59,8 @@ pub(crate) struct Link {
     demand: Notify,
     /// Cancelled to stop the dialing task: if the link is no longer used, or if the transport shuts down.
     unused: CancellationToken,
-    /// Limits the warnings about a second process of the member.
-    duplicates: LogLimiter,
+    /// Limits the log lines about refused processes of the member.
+    refusals: LogLimiter,
 }
 
 #[derive(Default)]
@@ -92,6 +93,7 @@ struct State {
     has_missed_ping: bool,
     /// The time at which a large unary call to the member last succeeded.
     large_call: Option<Instant>,
+    release: Option<release::Checked>,
 }
 
 impl State {
@@ -138,7 +140,7 @@ impl Link {
             changed: watch::Sender::default(),
             demand: Notify::new(),
             unused: local.draining.child_token(),
-            duplicates: LogLimiter::default(),
+            refusals: LogLimiter::default(),
             local,
         });
         let dialer = link.clone();
@@ -235,7 +237,7 @@ impl Link {
         lock(&self.state).lost
     }
 
-    /// The condition that the member last reported; `None` if it is not connected, or runs a release that reports none.
+    /// The condition that the member last reported; `None` if it is not connected, or has reported none yet.
     pub fn condition(&self) -> Option<Condition> {
         lock(&self.state).condition.clone()
     }
@@ -389,7 +391,7 @@ impl Link {
             let limit = self.local.ping_interval;
             let route = Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) };
             if let Ok(Ok(_)) = timeout(limit, route.call(Method::Members, MembersRequest::default(), limit)).await {
-                if let Some(unreported) = self.duplicates.admit() {
+                if let Some(unreported) = self.refusals.admit() {
                     let peer = format_args!("{:x}", self.id);
                     tracing::warn!(%peer, unreported, "refused a second process of a member: its data directory was copied");
                 }

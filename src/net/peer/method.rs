@@ -3,7 +3,7 @@
 use prost::Message;
 
 use crate::proto::peer::*;
-use crate::proto::stream::{Lane, ProposeResponse, ReadIndexRequest, ReadIndexResponse};
+use crate::proto::stream::Lane;
 
 /// A request message of the peer service.
 pub(crate) trait Request: Message + Sized + 'static {
@@ -71,10 +71,4 @@ methods! {
     12 Members on Control as Members: MembersRequest -> MembersResponse,
     13 Hash on Bulk as Hash: HashRequest -> HashResponse,
     14 GetSnapshot on Bulk as GetSnapshot: GetSnapshotRequest -> GetSnapshotResponse,
-}
-
-// An extended form of the table's `MembersRequest`, with more fields but the same encoding.
-impl Request for crate::proto::stream::MembersRequest {
-    type Response = MembersResponse;
-    const METHOD: Method = Method::Members;
 }

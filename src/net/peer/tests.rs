@@ -11,14 +11,14 @@ use tonic::Code;
 use super::frame::{Decoder, Header, kind};
 use super::handshake::Opened;
 use super::*;
+use crate::proto::peer::ReadIndexRequest;
 use crate::proto::peer::{PutSnapshotRequest, PutSnapshotResponse};
-use crate::proto::stream::ReadIndexRequest;
 
 const LIMIT: Duration = Duration::from_secs(3);
 
 /// Responds to a snapshot chunk with its size, after `offset` milliseconds, and to all other calls with an empty message.
 #[derive(Clone, Default)]
-struct Member {
+pub(super) struct Member {
     refuses: Arc<AtomicBool>,
     refusals: Arc<Mutex<Vec<String>>>,
 }
@@ -57,7 +57,7 @@ struct Pair {
     is_cut: Arc<AtomicBool>,
 }
 
-fn transport(id: u64, member: &Member) -> Arc<Transport> {
+pub(super) fn transport(id: u64, member: &Member) -> Arc<Transport> {
     let identity = Identity { cluster_id: 9, member_id: id, name: String::new(), joined: false, incarnation: 0 };
     let transport =
         Transport::new(identity, Arc::default(), Arc::default(), ChannelConnector::for_peers(None, None), Duration::from_secs(1));
@@ -175,16 +175,6 @@ async fn idle_lane_that_is_dropped_silently_is_closed() {
     is_dropped.store(true, Ordering::Relaxed);
     sleep(Duration::from_secs(8)).await;
     assert!(pair.links.iter().all(|link| link.missing_lanes() == [Lane::Log, Lane::Bulk]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn idle_lane_of_an_earlier_release_may_be_silent() {
-    let pair = pair();
-    let (socket, _silent) = duplex(100_000);
-    let hello = Hello { pings_when_idle: false, ..pair.transports[1].local.hello(0, Lane::Log) };
-    pair.transports[0].local.spawn(pair.links[0].attach(Opened { socket: Box::new(socket), decoder: Decoder::default(), hello }, false));
-    let rerouted = tokio::time::timeout(Duration::from_secs(60), pair.links[0].until_rerouted(Lane::Log)).await;
-    assert!(rerouted.is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,8 +1,7 @@
 //! Makes calls between members as unary gRPC requests, instead of over peer streams. The methods are those of `proto/quorate/peer.proto`.
 //!
-//! Unary calls are used for members whose release has no streams, and for members behind a proxy that passes only gRPC. A process that is
-//! not a running member yet uses unary calls too. A stream would open with a [`Hello`] that has both members' ids; here, each call carries
-//! those ids as headers.
+//! Unary calls are used for members behind a proxy that passes only gRPC, and by a process that is not a running member yet. A stream
+//! would open with a [`Hello`] that has both members' ids; here, each call carries those ids as headers.
 //!
 //! Unlike a stream, a unary channel carries calls only from the side that dialed it. A member that cannot dial the leader therefore serves
 //! no writes or linearizable reads. With the default election timeout, the leader notices that after 4 s, and 2 s later hands over to
@@ -15,7 +14,7 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::{CallError, MESSAGE_BYTES_MAX, Method, Request, decode_response};
+use super::{CallError, MESSAGE_BYTES_MAX, Method, Request, decode_response, release};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::peer::PeerChannel;
 use crate::proto::RawMessage;
@@ -108,7 +107,8 @@ pub(super) async fn call_encoded(
 /// Fetches the cluster id and the member list from the member at a peer URL. Used by a process that does not belong to the cluster yet.
 ///
 /// # Errors
-/// If no member is listening at the URL, or the member does not respond. The message includes the URL.
+/// If no member is listening at the URL, if the member does not respond, or if its [release] is too old. The message
+/// includes the URL.
 pub(crate) async fn members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
     ask_for_members(url, connector, true).await
 }
@@ -123,7 +123,9 @@ async fn ask_for_members(url: &str, connector: &ChannelConnector, newest: bool) 
     let members = async {
         channel.connect(|| Ok(url.to_owned())).await?;
         let request = MembersRequest { newest, ..MembersRequest::default() };
-        Ok(call(&mut channel, None, Method::Members, request, MEMBERS_TIMEOUT).await?)
+        let response = call(&mut channel, None, Method::Members, request, MEMBERS_TIMEOUT).await?;
+        release::check_port(url, response.protocol, &mut channel).await?;
+        Ok(response)
     };
     timeout(MEMBERS_TIMEOUT, members).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{url}: no response"))))
 }

@@ -10,7 +10,7 @@
 //! If the certificate has several hosts, the address must match one of them.
 //!
 //! Unlike in etcd, the search domains apply to a wildcard as they do to a name: `*.members.svc` covers `a.members.svc.cluster.local` in a
-//! pod. Clusters of released versions depend on that.
+//! pod. Clusters of 0.1.8 depend on that.
 //!
 //! # Invariants
 //! - All lookups run concurrently, and the first match wins. Together they take at most [`LOOKUP_TIMEOUT`].

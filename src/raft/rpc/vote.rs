@@ -48,8 +48,7 @@ impl MemberClient {
         let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
         loop {
             match self.request_vote(&rpc, true).await {
-                // This candidate must adopt the voter's term, and openraft adopts a term only from a refusal. A voter of release 0.1.2 or
-                // earlier may grant the pre-vote in this case, so always report a refusal.
+                // This candidate must adopt the voter's term, and openraft adopts a term only from a refusal.
                 Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
                     return VoteResponse { vote_granted: false, ..response };
                 }

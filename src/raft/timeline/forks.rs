@@ -40,10 +40,10 @@
 //!   all timelines that it finds in the backup store to the front, behind the parent.
 //!
 //! # Caveats
-//! - Release 0.1.4 records no forks, and drops existing forks when it passes a timeline on. The forks are then derived from the timeline's
-//!   `predecessors`, an older record of the same ancestry that has no Raft terms.
-//! - Releases up to 0.1.5 do not record whether a restore was meant as a copy, so their restores count as claims, unless a node's own files
-//!   say otherwise.
+//! - A stored timeline may have no forks. They are then derived from its `predecessors`, an older record of the same ancestry that has no
+//!   Raft terms.
+//! - Data of releases up to 0.1.5 does not record whether a restore was meant as a copy, so such a restore counts as a claim, unless a
+//!   node's own files say otherwise.
 
 use super::PREDECESSORS_MAX;
 use crate::proto::internal::fork::Consent;

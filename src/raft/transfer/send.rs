@@ -25,7 +25,6 @@ use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::runtime::environment;
-use crate::state::snapshot::Trailer;
 use crate::util::checksum::crc32c;
 
 /// How long a transfer may make no progress.
@@ -79,21 +78,18 @@ impl MemberClient {
     /// The cause of the failure; a retry needs a new snapshot. If the member is down or refuses snapshots at the start, the error is
     /// returned only once it accepts them, however long that takes.
     pub(in crate::raft) async fn send_snapshot(&self, vote: &Vote, start: SnapshotStart) -> Result<Vote, Status> {
-        let trailer = match self.check_accepts_snapshots().await {
-            Ok(trailer) => trailer,
-            Err(status) => {
-                // Release the pin on the history, and wait for the member. Then fail, so that openraft starts over with a current snapshot.
-                drop(start);
-                let peer = format!("{:x}", self.id());
-                tracing::warn!(peer, error = status.message(), "a member needs a snapshot; it is sent when the member accepts one");
-                loop {
-                    sleep(DOWN_RETRY).await;
-                    if self.check_accepts_snapshots().await.is_ok() {
-                        return Err(status);
-                    }
+        if let Err(status) = self.check_accepts_snapshots().await {
+            // Release the pin on the history, and wait for the member. Then fail, so that openraft starts over with a current snapshot.
+            drop(start);
+            let peer = format!("{:x}", self.id());
+            tracing::warn!(peer, error = status.message(), "a member needs a snapshot; it is sent when the member accepts one");
+            loop {
+                sleep(DOWN_RETRY).await;
+                if self.check_accepts_snapshots().await.is_ok() {
+                    return Err(status);
                 }
             }
-        };
+        }
 
         let counters = self.network.transport.counters().clone();
         // `transfer` tracks this transfer in the member's metrics.
@@ -102,7 +98,7 @@ impl MemberClient {
         let id = environment::random();
         let revision = start.pin.at();
         let identity = self.network.transport.identity();
-        let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start, trailer).map_err(internal)?;
+        let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start).map_err(internal)?;
         let index = snapshot.last.map_or(0, |id| id.index);
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
 
@@ -132,15 +128,15 @@ impl MemberClient {
         }
     }
 
-    /// Checks that the member is up, and accepts snapshots. Returns how the snapshot must end for that member: with a SHA-256, or without.
-    async fn check_accepts_snapshots(&self) -> Result<Trailer, Status> {
+    /// Checks that the member is up, and accepts snapshots.
+    async fn check_accepts_snapshots(&self) -> Result<(), Status> {
         // A chunk at this offset belongs to no snapshot, so the call has no effect.
         let request = PutSnapshotRequest { offset: u64::MAX, ..PutSnapshotRequest::default() };
         let response = self.call(request, CHUNK_TIMEOUT).await?;
         if !response.refused.is_empty() {
             return Err(Status::unavailable(response.refused));
         }
-        Ok(Trailer::for_transfer(response.is_sha256_optional))
+        Ok(())
     }
 
     /// Sends all chunks. After a failure, the chunks that the member has not acknowledged are sent again.

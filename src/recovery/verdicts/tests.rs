@@ -110,17 +110,11 @@ fn verdict_that_release_0_1_5_has_stored_is_settled_by_a_choice() {
 }
 
 #[test]
-fn copy_is_a_stranger_to_release_0_1_5_and_from_it() {
+fn copy_that_release_0_1_5_has_restored_is_a_stranger() {
     let original = with_write(1);
-    let copy = server(&original.restore(2, Consent::Unclaimed, &[]), "a", 20, true);
-    assert_eq!(copy.profile().log_summary.unwrap().separate, [1]);
-
     let mut released = server(&original.restore(2, Consent::None, &[]), "a", 20, true);
     released.adopted = Some(Vec::new());
     assert_eq!(rule::meet(&original.log_summary, &released.log_summary().unwrap(), Meeting::default()), Verdict::Apart);
-
-    let received = LogSummary { separate: vec![1], ..original.restore(2, Consent::None, &[]).log_summary }.without_separate();
-    assert_eq!(rule::meet(&original.log_summary, &received, Meeting::default()), Verdict::Apart);
 }
 
 /// A server that was restored by hand over a directory of cluster 1, before that cluster's write, and has not started.

@@ -48,7 +48,7 @@ impl ClusterAdmin {
     /// A message if the cluster serves and there is no other side, or if no member with data answers.
     pub async fn plan_recovery(&self, keep: Option<&str>, without_backups: bool) -> Result<RecoveryPlan, String> {
         let answers = self.survey_sources(without_backups).await?;
-        super::check_token(&answers)?;
+        super::check_refusals(&answers)?;
         let refuse = |why: &str| format!("cannot recover: {why}{}", failures(&answers));
         let warnings: Vec<String> = answers.iter().flat_map(warnings).collect();
 
@@ -174,17 +174,16 @@ impl Transport for Members<'_> {
         Ok(Some((current.plan.clone(), current)))
     }
 
-    async fn order(&mut self, choice: &Choice, RecoveryPlan { plan, answers, without_backups, .. }: RecoveryPlan) -> Result<()> {
+    async fn order(&mut self, choice: &Choice, RecoveryPlan { plan, answers, .. }: RecoveryPlan) -> Result<()> {
         let head = &choice.side.head;
         let holder = answers.iter().find(|it| Some(id_of(&it.peer)) == head.holder).expect("a side without a holder cannot be chosen");
         let is_rebuild = choice.action == Action::Rebuild;
 
-        // A holder that sends no inventory runs release 0.1.4, or without `initial-cluster-state=auto`. It would ignore the order's
-        // `resolution`, which records the operator's decision, so it can only rebuild, and only if there is a single side.
+        // A holder without `initial-cluster-state=auto` sends no inventory, and cannot record the operator's decision.
         if holder.details.inventory.is_none() && (!is_rebuild || plan.sides.len() > 1) {
             return Err(Error::Failed(format!(
-                "cannot recover: {} runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side. Restart it \
-                 with this release and that setting, and run the command again",
+                "cannot recover: {} runs without initial-cluster-state=auto, and so cannot choose a side. Restart it with that setting, \
+                 and run the command again",
                 holder.peer.name
             )));
         }
@@ -192,11 +191,15 @@ impl Transport for Members<'_> {
         let cluster_id = head.log_summary.cluster_id;
         let resolution = Some(choice.resolution.clone());
         let order = if is_rebuild {
-            Order::Recover(Recover { cluster_id, without_backups, source: head.source.name.clone(), resolution })
+            Order::Recover(Recover { source: head.source.name.clone(), resolution })
         } else {
             Order::Keep(Keep { cluster_id, resolution })
         };
-        self.admin.caller.call(&holder.peer, Some(order), ORDER_TIMEOUT).await.map_err(|why| driver::failed_at(&holder.peer.name, &why))?;
+        self.admin
+            .caller
+            .call(&holder.peer, Some(order), ORDER_TIMEOUT)
+            .await
+            .map_err(|why| driver::failed_at(&holder.peer.name, &why.to_string()))?;
 
         // The known clusters are those of the members that have answered, and those that the chosen side replaces (its `forks`). A rebuild
         // gives up all of them, including the cluster of its source. Otherwise the kept cluster stays.
@@ -211,8 +214,7 @@ impl Transport for Members<'_> {
     async fn observe(&mut self) -> Result<Observation> {
         let Ordered { holder, is_rebuild, former, present } = &self.ordered;
         let answer = self.admin.caller.ask(holder, None).await;
-        // Why the holder's last rebuild has failed; empty if it has not. Release 0.1.4 reports this only in the state of a running member.
-        let failure = answer.running().map_or(&answer.details.recovery_failure, |member| &member.recovery_failure);
+        let failure = &answer.details.recovery_failure;
         if *is_rebuild && !failure.is_empty() {
             return Err(driver::failed_at(&holder.name, failure));
         }
@@ -264,7 +266,7 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
     let mut sources = match (&answer.details.inventory, running) {
         // An inventory lists the member's current data as the source named `MEMBER`.
         (Some(found), _) => found.sources.clone(),
-        // Release 0.1.4, or a member without `initial-cluster-state=auto`, sends no inventory. Its only source is its current data.
+        // A member without `initial-cluster-state=auto` sends no inventory. Its only source is its current data.
         (None, Some(member)) => {
             let end = Some(LogEnd { term: member.last_term, index: member.last_index });
             vec![Source { name: MEMBER.into(), end, ..Source::default() }]

@@ -1,5 +1,6 @@
 use super::*;
 use crate::proto::standalone::{Removed, Starting};
+use crate::standalone::peers::Failure;
 
 const CLUSTER: u64 = 0xc1;
 
@@ -17,20 +18,20 @@ fn blank(member_id: u64) -> Running {
     Running { is_blank: true, ..member(member_id) }
 }
 
-fn empty() -> Result<State, String> {
+fn empty() -> Result<State, Failure> {
     Ok(State::Empty(reserved(0)))
 }
 
-fn runs(member: Running) -> Result<State, String> {
+fn runs(member: Running) -> Result<State, Failure> {
     Ok(State::Running(member))
 }
 
-fn silent() -> Result<State, String> {
-    Err("no response".into())
+fn silent() -> Result<State, Failure> {
+    Err(Failure::Other("no response".into()))
 }
 
 /// The answers of the members `b` and `c`.
-fn answers(b: Result<State, String>, c: Result<State, String>) -> [Answer; 2] {
+fn answers(b: Result<State, Failure>, c: Result<State, Failure>) -> [Answer; 2] {
     [("b", b), ("c", c)].map(|(name, state)| Answer {
         peer: Peer { name: name.into(), ..Peer::default() },
         state,

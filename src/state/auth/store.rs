@@ -30,9 +30,9 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::state::lease::{Lessor, NO_LEASE};
 
-mod compat;
-
-pub(crate) use compat::META_FENCE;
+/// A marker that every stored state with users has. Its name, which must never change, looks like that of a removed member but has no valid
+/// id, so that 0.1.0 rejects such a snapshot instead of serving it without authentication.
+pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
 
 /// The name of the user, and of the role, with all permissions.
 pub(crate) const ROOT: &str = "root";
@@ -124,8 +124,7 @@ impl AuthStore {
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
         if name == META_FENCE {
-            // This marker only makes release 0.1.0, which ignores users, reject the state. There is nothing to load, because the marker can
-            // be derived: it exists exactly when the auth revision is above `FIRST_REVISION`.
+            // There is nothing to load: the marker exists exactly when the auth revision is above `FIRST_REVISION`.
         } else if name == META_ENABLED {
             self.is_enabled = true;
         } else if name == META_REVISION {
@@ -242,7 +241,7 @@ impl AuthStore {
         self.revision
     }
 
-    /// Whether no auth change has ever been applied. If so, a member that runs a release without auth support misses no state.
+    /// Whether no auth change has ever been applied.
     pub fn is_unused(&self) -> bool {
         self.revision == FIRST_REVISION
     }
@@ -337,7 +336,6 @@ impl AuthStore {
         if self.revision != before {
             let (name, revision) = self.stored_revision();
             stored.push((name, Some(revision)));
-            // With the first change, store the marker that makes release 0.1.0 reject this state.
             if before == FIRST_REVISION {
                 stored.push((META_FENCE.to_vec(), Some(Bytes::new())));
             }

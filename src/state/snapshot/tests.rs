@@ -442,7 +442,7 @@ fn transfer_without_sha256_is_verified_and_is_no_backup() {
     assert_eq!(receive(&bytes).unwrap(), written);
     assert_eq!(error(&bytes), "snapshot format 2147483649; this release reads 1");
 
-    // An earlier release sends the sha256, which is then verified too.
+    // A backup has the sha256, which is then verified too.
     for sound in [bytes, stream()] {
         receive(&sound).unwrap();
         for at in 0..sound.len() {

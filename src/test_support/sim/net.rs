@@ -67,7 +67,7 @@ pub struct HostNetwork {
     pub lookups_fail: bool,
     /// Whether a firewall drops the host's inbound connections.
     pub is_inbound_blocked: bool,
-    /// Whether streams to and from the host fail, as with a release that does not support streams.
+    /// Whether streams to and from the host fail, as behind a proxy that passes only gRPC.
     pub is_unary_only: bool,
 }
 

@@ -178,8 +178,8 @@ impl Service<Request<Body>> for AuthChannel {
         if let Some(token) = self.forwarded.as_ref().map_or_else(|| self.credentials.token(), |caller| caller.token.clone()) {
             request.headers_mut().insert(TOKEN, token);
         }
-        // A member answers a Snapshot call with a native backup if the call has the header `BACKUP` or `CLUSTER`. So a call that wants
-        // etcd's format must omit the cluster ID. That is safe, because the connection's cluster was checked before the call.
+        // A member of 0.1.8 answers a Snapshot call that has the header `CLUSTER` with a native backup. So a call that wants etcd's format
+        // must omit the cluster ID. That is safe, because the connection's cluster was checked before the call.
         let is_etcd_snapshot = request.uri().path() == SNAPSHOT.path && !request.headers().contains_key(BACKUP);
         if !is_etcd_snapshot && let Some(cluster) = &self.cluster {
             request.headers_mut().insert(CLUSTER, cluster.clone());

@@ -18,7 +18,7 @@ fn client(number: u64) -> Answer {
     let servers: Vec<NodeInfo> = (1..=3).map(info).collect();
     let view = ClusterView { decision: paxos::Decision { cluster: 1, founders: servers.clone() }, servers, as_of: 0 };
     let report = Report { is_supervised: true, accepts_promotion: true, ..Report::default() };
-    Answer { who: info(number), view, is_server: false, report, survey: Some(Survey::default()) }
+    Answer { who: info(number), view, is_server: false, report, survey: Survey::default() }
 }
 
 /// A running server, whose member id is its number.
@@ -26,8 +26,8 @@ fn server(number: u64, term: u64, index: u64) -> Answer {
     let mut server = offering(client(number), source(Kind::Server, term, index));
     server.is_server = true;
     server.report.member = number;
-    survey(&mut server).set_server(ServerState::Running);
-    survey(&mut server).voter_sets = vec![VoterSet { members: vec![1, 2, 3] }];
+    server.survey.set_server(ServerState::Running);
+    server.survey.voter_sets = vec![VoterSet { members: vec![1, 2, 3] }];
     server
 }
 
@@ -37,17 +37,13 @@ fn successor() -> Answer {
     founder.view = ClusterView { decision: paxos::Decision { cluster: 2, founders: vec![info(9)] }, servers: vec![info(9)], as_of: 0 };
     founder.report.origin = Some(Origin { adopts: vec![client(1).cluster()], ..Origin::default() });
     founder.report.has_quorum = Some(true);
-    survey(&mut founder).voter_sets = vec![VoterSet { members: vec![9] }];
-    survey(&mut founder).desired_servers = 3;
+    founder.survey.voter_sets = vec![VoterSet { members: vec![9] }];
+    founder.survey.desired_servers = 3;
     founder
 }
 
-fn survey(node: &mut Answer) -> &mut Survey {
-    node.survey.as_mut().unwrap()
-}
-
 fn offering(mut node: Answer, source: Source) -> Answer {
-    survey(&mut node).sources.push(source);
+    node.survey.sources.push(source);
     node
 }
 
@@ -78,21 +74,21 @@ fn majority_is_refused_even_without_a_leader() {
     assert_eq!(refusal(&[server(1, 3, 100), server(2, 3, 90)]), HAS_QUORUM);
 
     let mut starting = server(2, 3, 90);
-    survey(&mut starting).set_server(ServerState::Starting);
+    starting.survey.set_server(ServerState::Starting);
     assert_eq!(refusal(&[server(1, 3, 100), starting]), HAS_QUORUM);
 }
 
 #[test]
 fn failed_server_is_a_source_but_no_vote() {
     let mut failed = server(2, 3, 120);
-    survey(&mut failed).set_server(ServerState::Failed);
+    failed.survey.set_server(ServerState::Failed);
     assert_eq!(choice(&[server(1, 3, 100), failed]).node.unwrap().name, "n2");
 }
 
 #[test]
 fn voters_of_the_most_recent_log_count() {
     let mut current = server(2, 4, 200);
-    survey(&mut current).voter_sets = vec![VoterSet { members: vec![2, 5, 6] }];
+    current.survey.voter_sets = vec![VoterSet { members: vec![2, 5, 6] }];
     assert_eq!(choice(&[server(1, 3, 100), current]).node.unwrap().name, "n2");
 }
 
@@ -105,7 +101,7 @@ fn later_term_beats_a_longer_log() {
 #[test]
 fn shared_backup_is_restored_where_the_ca_is() {
     let mut keyless = offering(client(5), source(Kind::Backup, 4, 90));
-    survey(&mut keyless).lacks_ca_key = true;
+    keyless.survey.lacks_ca_key = true;
     assert!(!choice(std::slice::from_ref(&keyless)).keeps_credentials);
 
     let choice = choice(&[keyless, offering(server(1, 3, 80), source(Kind::Backup, 4, 90))]);
@@ -116,9 +112,6 @@ fn shared_backup_is_restored_where_the_ca_is() {
 #[test]
 fn doubt_is_refused() {
     assert_eq!(refusal(&[client(4)]), NO_SOURCE);
-
-    let released = Answer { survey: None, ..server(1, 3, 100) };
-    assert_eq!(refusal(&[released, offering(client(4), source(Kind::Backup, 1, 1))]), reason::NOT_READY);
 
     let mut unsupervised = server(1, 3, 100);
     unsupervised.report.is_supervised = false;
@@ -133,7 +126,7 @@ fn doubt_is_refused() {
 #[test]
 fn recovery_in_progress_is_only_completed() {
     let mut rebuilding = server(1, 3, 100);
-    survey(&mut rebuilding).is_rebuilding = true;
+    rebuilding.survey.is_rebuilding = true;
     let mut refilling = successor();
     refilling.report.server_target = Some(ServerTarget { is_recovering: true, ..ServerTarget::default() });
 
@@ -158,6 +151,6 @@ fn recovery_is_final_once_no_further_server_is_possible() {
     assert_eq!(is_final(&[&founder, &client(4)], &[]), Some(true));
 
     founder.report.assessment = Some(Assessment::default());
-    survey(&mut founder).voter_sets = vec![VoterSet { members: vec![9, 4, 5] }];
+    founder.survey.voter_sets = vec![VoterSet { members: vec![9, 4, 5] }];
     assert_eq!(assess(&[&founder], &[], false), Some(Progress { voters: 3, ..Progress::default() }));
 }

@@ -21,8 +21,7 @@ use crate::util::sync::lock;
 /// Minimum time between two dials, regardless of how many calls are waiting for a connection.
 const DIAL_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often to retry opening streams to a member that accepts only unary calls. A member that restarts with a release that has streams
-/// need not wait for this retry, because it dials them itself.
+/// How often to retry opening streams to a member that accepts only unary calls.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
 /// How long dials must have failed before that is logged. It allows for members that start or restart together.
@@ -139,6 +138,7 @@ impl Link {
             let refused = |refusal: Status| DialError::Failed(Status::unavailable(refusal.message()));
             let hello = opened.hello;
             self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
+            self.check_release(&hello).await.map_err(|old| refused(old.into()))?;
             self.check_session(&hello).await.map_err(refused)?;
             // `true` marks the stream as outbound.
             self.local.spawn(self.attach(opened, true));
@@ -174,25 +174,26 @@ impl Link {
         PeerChannel::new(self.local.connector.to_member(self.id))
     }
 
-    /// Makes one unary call on a new connection.
-    async fn probe(&self, url: String) -> Result<PeerChannel, Status> {
+    /// Makes one unary call on a new connection. Returns the connection, and the member's protocol version.
+    pub(super) async fn probe(&self, url: String) -> Result<(PeerChannel, u32), Status> {
         let mut channel = self.channel();
         channel.connect(|| Ok(url)).await?;
         let hello = self.local.hello(self.id, Lane::Control);
         let limit = self.local.connector.connect_timeout;
-        unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
-        Ok(channel)
+        let response = unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
+        Ok((channel, response.protocol))
     }
 
     /// Probes the member with a unary call, and falls back to unary calls if the probe succeeds.
     async fn probe_unary(self: &Arc<Self>, url: String) -> Result<(), Status> {
-        let channel = self.probe(url).await.map_err(|status| match status.code() {
+        let (channel, protocol) = self.probe(url).await.map_err(|status| match status.code() {
             Code::FailedPrecondition => status,
             code => {
                 let hint = "the address takes neither an HTTP/1.1 upgrade nor gRPC; a proxy between members must pass one of them";
                 Status::new(code, format!("{}; {hint}", status.message()))
             }
         })?;
+        self.check_unary_release(protocol, &channel).await.map_err(|old| Status::unavailable(old.to_string()))?;
         self.check_unary_lanes();
         let mut state = lock(&self.state);
         // The member has answered, so clear the signs of its loss.

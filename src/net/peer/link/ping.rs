@@ -4,8 +4,6 @@
 //! streams carry a condition too, so decisions about leadership work alike on both kinds of link.
 //!
 //! # Caveats
-//! - A peer of an earlier release sends no condition. It counts as fit, but leadership is handed to it only if the current leader must not
-//!   lead at all.
 //! - A change of the condition arrives with the next ping, whereas a stream carries it at once.
 
 use std::sync::Arc;
@@ -76,8 +74,7 @@ impl Link {
     pub fn is_interrupted(&self) -> bool {
         let state = lock(&self.state);
         let limit = ONE_WAY_INTERVALS * self.local.ping_interval;
-        // A peer that sends no condition is of an earlier release, which sends no regular pings either, so its silence means nothing.
-        let is_one_way = state.condition.is_some() && state.called.is_some_and(|called| called.elapsed() >= limit);
+        let is_one_way = state.called.is_some_and(|called| called.elapsed() >= limit);
         state.is_unary() && (state.has_missed_ping || is_one_way)
     }
 

@@ -53,8 +53,7 @@ const LOG_SILENCE_INTERVALS: u32 = 8;
 /// limit is as long as a client's request timeout.
 const BULK_SILENCE_INTERVALS: u32 = 14;
 
-/// Ping intervals between the pings of an idle log or bulk lane. Releases up to 0.1.2 send no such pings, so their idle lanes may be
-/// silent.
+/// Ping intervals between the pings of an idle log or bulk lane.
 const IDLE_PING_INTERVALS: u32 = 4;
 
 /// Ping intervals without a received byte after which a stream counts as quiet. A quiet stream is not closed yet, but may be replaced if
@@ -478,7 +477,7 @@ impl Driver<'_> {
             self.check_admission();
 
             // Only the pings of the control lane report this member's fitness to lead (its condition), and the lanes that it lacks.
-            let condition = is_control.then(|| conditions.borrow_and_update().clone().into_sent());
+            let condition = is_control.then(|| conditions.borrow_and_update().clone());
             let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
             let receiving = std::mem::take(&mut state.is_receiving);
@@ -504,10 +503,7 @@ impl Driver<'_> {
             Lane::Log => LOG_SILENCE_INTERVALS,
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
-        // A peer without `pings_when_idle` is of an earlier release, and sends nothing on an idle lane. Its silence counts only while this
-        // side expects data, as measured by `waited`.
-        let silence = if self.stream.hello.pings_when_idle { state.quiet } else { state.waited };
-        if silence > limit {
+        if state.quiet > limit {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));
         }
 

@@ -1,5 +1,5 @@
-//! Compatibility with earlier releases: synthesizes the log summaries that releases up to 0.1.4 do not send, and converts the claims that
-//! release 0.1.5 keeps outside its forks. A cluster *claims* the earlier clusters that it is meant to replace; see [`forks`].
+//! Stands in for what a server does not know or send: a standalone member without `auto` sends no log summary, and a stored timeline may
+//! lack its forks. A cluster *claims* the earlier clusters that it is meant to replace; see [`forks`].
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
@@ -17,9 +17,9 @@ impl LogSummary {
     /// Makes the claims agree with `adopted`, the ids of the clusters that this cluster replaces. An embedded node has these ids in the
     /// field `adopts` of its file `cluster-record`.
     ///
-    /// Adds a claim for each adopted cluster without a fork, because releases up to 0.1.3 restored without a timeline. Withdraws claims on
-    /// clusters that are neither adopted nor decided on by a recovery, because the forks of releases 0.1.4 and 0.1.5 all look like
-    /// claims. Those releases recorded only in `adopts` whether a restore had `--rejoin`.
+    /// Adds a claim for each adopted cluster without a fork, as in data that was restored without a timeline. Withdraws claims on clusters
+    /// that are neither adopted nor decided on by a recovery, because in data of 0.1.4 and 0.1.5 all forks look like claims, and only
+    /// `adopts` records whether the restore had `--rejoin`.
     pub(super) fn apply_adopted(&mut self, adopted: &[u64]) {
         for &id in adopted {
             if self.forks.iter().all(|fork| fork.cluster_id != id) {
@@ -29,19 +29,6 @@ impl LogSummary {
         // Only a recovery sets a fork's `decision` number.
         let decided: Vec<u64> = self.forks.iter().filter(|fork| fork.decision > 0).map(|fork| fork.cluster_id).collect();
         forks::disclaim(&mut self.forks, |fork| !adopted.contains(&fork.cluster_id) && !decided.contains(&fork.cluster_id));
-    }
-
-    /// Copies the ids of the unclaimed clusters into `separate`, which release 0.1.5 reads.
-    pub(super) fn with_separate(self) -> LogSummary {
-        let separate = self.forks.iter().map(|fork| fork.cluster_id).filter(|id| self.family().all(|claimed| claimed != *id)).collect();
-        LogSummary { separate, ..self }
-    }
-
-    /// For a received log summary: marks the forks from the clusters in `separate` as unclaimed, and clears that list.
-    pub(crate) fn without_separate(mut self) -> LogSummary {
-        let separate = std::mem::take(&mut self.separate);
-        forks::disclaim(&mut self.forks, |fork| separate.contains(&fork.cluster_id));
-        self
     }
 }
 
