@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::printable;
 use crate::error::{Error, Result};
+use crate::net::peer::release;
 use crate::telemetry::status::combined::{Combined, Published};
 use crate::telemetry::status::format::{bytes, past, percent};
-use crate::util::member_ids::member_label;
 use crate::util::unix_time;
 
 /// The status of a cluster, in the format of `/status.json`.
@@ -14,16 +14,6 @@ use crate::util::unix_time;
 pub struct ClusterStatus {
     /// The combination of all answers. It is built on the status of one member or node, its `basis`.
     combined: Combined,
-    /// `combined` as JSON.
-    document: Value,
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 impl ClusterStatus {
@@ -35,22 +25,24 @@ impl ClusterStatus {
         let mut statuses = Vec::new();
         let mut failures = Vec::new();
         for (address, answer) in answers {
-            match answer.map(Published::parse) {
-                Ok(Some(status)) => statuses.push(status),
-                Ok(None) => failures.push(format!("{address}: its answer is not a status")),
+            let parse = |json: Value| {
+                release::check("it", json["version"].as_str().unwrap_or_default()).map_err(|refusal| refusal.to_string())?;
+                Published::parse(json).ok_or_else(|| "its answer is not a status".to_owned())
+            };
+            match answer.and_then(parse) {
+                Ok(status) => statuses.push(status),
                 Err(why) => failures.push(format!("{address}: {why}")),
             }
         }
 
         let combined = Combined::of(statuses).ok_or_else(|| Error::Unavailable(printable(&failures.join("; "))))?;
-        Ok(ClusterStatus { document: combined.to_json(), combined })
+        Ok(ClusterStatus { combined })
     }
 
     /// Adds a warning for each of `failures`, an endpoint and its error. Adds none if the status already has a problem, which may be their
     /// cause; see [`Combined::warn_of_endpoints`].
     pub(super) fn warn_of_endpoints(&mut self, failures: &[(String, String)]) {
         self.combined.warn_of_endpoints(failures);
-        self.document = self.combined.to_json();
     }
 
     /// Whether no problem is reported.
@@ -60,7 +52,7 @@ impl ClusterStatus {
 
     /// The reason why writes fail, if they do.
     pub fn write_refusal(&self) -> Option<String> {
-        self.combined.basis.refusal.as_deref().map(printable)
+        self.combined.basis.reason.as_deref().map(printable)
     }
 
     /// If the quorum is lost, a description that names the missing servers.
@@ -69,8 +61,8 @@ impl ClusterStatus {
     }
 
     /// The status in the format of `/status.json`, without the samples of recent load.
-    pub fn as_json(&self) -> &Value {
-        &self.document
+    pub fn as_json(&self) -> Value {
+        self.combined.to_json()
     }
 
     /// The one-line summary of the cluster's health, and then the problems, with a blank line after each.
@@ -91,50 +83,44 @@ impl ClusterStatus {
     /// A row for each member, and then for each client that has a problem. The columns are label, role, state, lag in log entries, and
     /// address.
     pub fn members(&self) -> Vec<[String; 5]> {
-        let row = |server: &Value| {
-            // Releases up to 0.1.3 publish neither a label nor a state.
-            let id = u64::from_str_radix(text(&server["id"]), 16).unwrap_or(0);
-            let label = server["label"].as_str().map_or_else(|| member_label(id, text(&server["name"]), ""), str::to_owned);
-            let state = server["state"].as_str().unwrap_or(if server["error"].is_null() { "Answers" } else { "Does not answer" });
-            let lag = server["lagEntries"].as_u64().map(|lag| lag.to_string()).unwrap_or_default();
-            [label.as_str(), text(&server["role"]), state, lag.as_str(), text(&server["address"])].map(printable)
-        };
-
-        let client =
-            |client: &Value| [text(&client["name"]), "client", text(&client["state"]), "", text(&client["address"])].map(printable);
-        items(&self.document["servers"]).iter().map(row).chain(items(&self.document["clients"]["troubled"]).iter().map(client)).collect()
+        let basis = &self.combined.basis;
+        let servers = basis.servers.iter().map(|server| {
+            let lag = server.lag_entries.map(|lag| lag.to_string()).unwrap_or_default();
+            [server.label.as_str(), &server.role, &server.state, &lag, &server.address].map(printable)
+        });
+        let troubled = basis.clients.iter().flat_map(|clients| &clients.troubled);
+        servers.chain(troubled.map(|client| [&client.name, "client", &client.state, "", &client.address].map(printable))).collect()
     }
 
     /// How many clients answer, if there are any.
     pub fn clients(&self) -> Option<String> {
-        let clients = &self.document["clients"];
-        let known = clients["known"].as_u64().filter(|known| *known > 0)?;
-        Some(format!("{} of {known} answer", clients["answering"].as_u64()?))
+        let clients = self.combined.basis.clients.as_ref().filter(|clients| clients.known > 0)?;
+        Some(format!("{} of {} answer", clients.answering, clients.known))
     }
 
     /// Three labelled values: the used space, the last backup, and the member or node whose status is the basis of this one.
     pub fn facts(&self) -> [(&'static str, String); 3] {
-        let space = match (self.document["space"]["usedBytes"].as_u64(), self.document["space"]["quotaBytes"].as_u64()) {
-            (Some(used), Some(quota)) => format!("{} of {} ({}%)", bytes(used), bytes(quota), percent(used, quota)),
-            (Some(used), None) => bytes(used),
-            (None, _) => "unknown".into(),
+        let basis = &self.combined.basis;
+        let space = match basis.space.map(|space| (space.used_bytes, space.quota_bytes)) {
+            Some((used, Some(quota))) => format!("{} of {} ({}%)", bytes(used), bytes(quota), percent(used, quota)),
+            Some((used, None)) => bytes(used),
+            None => "unknown".into(),
         };
 
-        // `at` is the time at which the status was made. `basis.leads` says whether the status comes from the leader.
-        let time = |ms: &Value| unix_time::from_millis(ms.as_u64()?);
-        let backup = match time(&self.document["backups"]["newestAt"]).zip(time(&self.document["at"])) {
-            Some((newest, now)) if self.combined.basis.leads => past(newest, now),
+        let newest = basis.backups.as_ref().and_then(|backups| unix_time::from_millis(backups.newest_at?));
+        let backup = match newest.zip(unix_time::from_millis(basis.at)) {
+            Some((newest, now)) if basis.leads() => past(newest, now),
             Some((newest, now)) => format!("{}; the leader may know a newer one", past(newest, now)),
-            None if self.document["backups"].is_null() => "unknown".into(),
-            None if self.combined.basis.leads => "none".into(),
+            None if basis.backups.is_none() => "unknown".into(),
+            None if basis.leads() => "none".into(),
             // Only the leader lists the backup store, so a follower may not know of any backup.
             None => "unknown: ask the leader, or run `quorate backup list`".into(),
         };
-        let backup = match self.document["backups"]["continuous"]["savedRevision"].as_i64() {
+        let backup = match basis.backups.as_ref().and_then(|backups| Some(backups.continuous.as_ref()?.saved_revision)) {
             Some(revision) if revision > 0 => format!("{backup}, and the log up to revision {revision}"),
             _ => backup,
         };
-        [("space", space), ("last backup", backup), ("reported by", printable(text(&self.document["name"])))]
+        [("space", space), ("last backup", backup), ("reported by", printable(&basis.name))]
     }
 }
 
@@ -143,12 +129,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::telemetry::status::json::{Document, Server};
 
     fn report(name: &str, is_writable: bool, problems: &[(&str, &str)]) -> (String, Result<Value, String>) {
-        let problem = |(id, severity): &(&str, &str)| json!({ "id": id, "severity": severity, "title": id, "detail": "a\u{1b}b" });
-        let state = problems.first().map_or("healthy", |(_, severity)| *severity);
-        let problems: Value = problems.iter().map(problem).collect();
-        (name.into(), Ok(json!({ "name": name, "role": "server", "state": state, "writable": is_writable, "problems": problems })))
+        let problem = |(id, severity): &(&str, &str)| json!({ "id": id, "severity": severity, "title": id, "detail": "a\u{1b}b", "action": "", "local": false });
+        let mut status = json!(Document { name: name.into(), role: Some("server".into()), writable: is_writable, ..Document::default() });
+        status["problems"] = problems.iter().map(problem).collect();
+        (name.into(), Ok(status))
     }
 
     #[test]
@@ -160,11 +147,16 @@ mod tests {
     }
 
     #[test]
-    fn expired_certificate_of_a_member_that_is_cut_off_is_shown() {
-        let cut_off = report("a", false, &[("no-quorum", "critical"), ("certificate-expired", "critical")]);
-        let status = ClusterStatus::from_answers(vec![cut_off, report("b", true, &[("server-away", "warning")])]).unwrap();
-        let ids: Vec<_> = status.combined.problems.iter().map(|(problem, _)| problem.id.as_str()).collect();
-        assert_eq!(ids, ["certificate-expired", "server-away"]);
+    fn keys_of_a_later_release_are_passed_on() {
+        let mut answer = report("a", true, &[]);
+        answer.1.as_mut().unwrap()["later"] = 1.into();
+        assert_eq!(ClusterStatus::from_answers(vec![answer]).unwrap().as_json()["later"], 1);
+    }
+
+    #[test]
+    fn release_that_is_too_old_is_named() {
+        let error = ClusterStatus::from_answers(vec![("a".into(), Ok(json!({ "version": "0.1.7" })))]).unwrap_err().to_string();
+        assert!(error.contains("a: it runs quorate 0.1.7"), "{error}");
     }
 
     #[test]
@@ -204,7 +196,7 @@ mod tests {
         for (role, expected) in [("leader", "none"), ("follower", "unknown")] {
             let (address, mut answer) = report("a", true, &[]);
             let document = answer.as_mut().unwrap();
-            document["servers"] = json!([{ "name": "a", "role": role }]);
+            document["servers"] = json!([Server { name: "a".into(), role: role.into(), ..Server::default() }]);
             document["backups"] = json!({ "newestAt": null });
 
             let [_, (_, backup), _] = ClusterStatus::from_answers(vec![(address, answer)]).unwrap().facts();
@@ -226,7 +218,7 @@ mod tests {
         };
         for other in [report("b", true, &[]), report("b", false, &[("no-quorum", "critical")])] {
             let status = ClusterStatus::from_answers(vec![in_cluster("1", report("a", true, &[])), in_cluster("2", other)]).unwrap();
-            let ids: Vec<_> = items(&status.document["problems"]).iter().map(|problem| problem["id"].clone()).collect();
+            let ids: Vec<_> = status.combined.problems.iter().map(|(problem, _)| problem.id.as_str()).collect();
             assert_eq!(ids, ["different-clusters"]);
         }
     }
@@ -238,7 +230,7 @@ mod tests {
         assert!(status.is_healthy());
 
         status.warn_of_endpoints(&[("http://b:2379".into(), "connection refused".into())]);
-        assert_eq!(status.document["problems"][0]["detail"], "connection refused");
-        assert_eq!(status.document["state"], "warning");
+        assert_eq!(status.as_json()["problems"][0]["detail"], "connection refused");
+        assert_eq!(status.as_json()["state"], "warning");
     }
 }

@@ -88,7 +88,7 @@ impl NodeBackups {
     pub fn to_json(&self) -> serde_json::Value {
         let counted = &self.counters.backups;
         let newest = counted.newest();
-        let continuous = counted.shipping().as_ref().map(|shipping| shipping.to_json());
+        let continuous = counted.shipping().as_ref().map(|shipping| shipping.report());
         let last = self.backups.last_try().map(
             |last| serde_json::json!({ "at": unix_ms(last.at), "made": last.outcome.as_ref().ok(), "error": last.outcome.as_ref().err() }),
         );

@@ -39,7 +39,7 @@ use crate::util::member_ids::member_label;
 pub(crate) mod combined;
 pub(crate) mod format;
 mod html;
-mod json;
+pub(crate) mod json;
 mod local;
 mod notes;
 mod plot;

@@ -47,6 +47,7 @@ mod open_list;
 mod policy;
 mod promotion;
 mod proposer;
+mod stored;
 mod types;
 
 pub use self::join::JOIN_TICKS;

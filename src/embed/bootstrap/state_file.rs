@@ -20,7 +20,7 @@
 //!   member.
 //! - `removed`: an operator has removed the node.
 //!
-//! Only `enlisted` is written in format 2; all other states are written in format 1. Every release since 0.1.0 reads both formats.
+//! Only `enlisted` is written in format 2; all other states are written in format 1.
 //!
 //! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
 //!
@@ -30,12 +30,12 @@
 //! - Each change that a message relies on is on disk before the message is sent; see [`paxos`](super::paxos).
 //! - A file that is damaged or has a newer format is rejected and left unchanged.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::paxos::{Ballot, ClusterView, Decision, NodeId, NodeInfo, NodeState, PromotionGrant, Role, Unbound};
+use super::paxos::{NodeId, NodeState};
 use crate::error::{Error, Result};
 use crate::storage::files::{read_existing, write_whole};
 use crate::util::checksum::crc32c;
@@ -70,8 +70,8 @@ pub(super) fn encode(node: NodeId, state: &NodeState) -> String {
     let mut whole = Map::new();
     let format = if matches!(state, NodeState::Promoted { .. }) { PROMOTED_FORMAT } else { 1 };
     whole.insert("format".into(), format.into());
-    whole.insert("node".into(), hex(node.0));
-    whole.insert("state".into(), state_to_json(state));
+    whole.insert("node".into(), json!(node));
+    whole.insert("state".into(), json!(state));
     seal(whole)
 }
 
@@ -117,127 +117,13 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {
         return Err(Error::Format { path: path.to_owned(), what });
     }
 
-    let read = || Some((NodeId(from_hex(whole.get("node")?)?), state_from_json(whole.get("state")?)?));
-    read().ok_or_else(|| damaged("a field is missing, or has a wrong value"))
-}
-
-fn hex(number: u128) -> Value {
-    format!("{number:032x}").into()
-}
-
-fn from_hex(value: &Value) -> Option<u128> {
-    u128::from_str_radix(value.as_str()?, 16).ok()
-}
-
-fn state_to_json(state: &NodeState) -> Value {
-    match state {
-        NodeState::Unbound(Unbound { list, entries, promised, accepted, met }) => {
-            let mut unbound = json!({
-                "list": hex(*list),
-                "join": entries,
-                "promised": promised.as_ref().map(ballot_to_json),
-                "accepted": accepted.as_ref().map(|(ballot, decision)| json!({
-                    "ballot": ballot_to_json(ballot),
-                    "cluster": hex(decision.cluster),
-                    "founders": nodes_to_json(&decision.founders),
-                })),
-            });
-            // The field is omitted if it is empty, which is nearly always the case.
-            if !met.is_empty()
-                && let Some(unbound) = unbound.as_object_mut()
-            {
-                unbound.insert("met".into(), met.iter().map(|(entry, cluster)| (entry.clone(), hex(*cluster))).collect());
-            }
-            json!({ "unbound": unbound })
-        }
-        NodeState::Bound { role, known } => json!({ "bound": known_to_json(known, [("role", role.to_string().into())]) }),
-        NodeState::Promoted { known, grant } => {
-            // The ids are stored as text, because many JSON readers lose precision in large numbers.
-            let id = |id: u64| format!("{id:016x}").into();
-            let grant = [("member", id(grant.member)), ("of", id(grant.cluster)), ("since", grant.since.into())];
-            json!({ "enlisted": known_to_json(known, grant) })
-        }
-        NodeState::Removed { cluster } => json!({ "removed": { "cluster": hex(*cluster) } }),
+    #[derive(Deserialize)]
+    struct Fields {
+        node: NodeId,
+        state: NodeState,
     }
-}
-
-/// An object with the fields of a cluster's view, and those in `more`.
-fn known_to_json<const N: usize>(known: &ClusterView, more: [(&str, Value); N]) -> Value {
-    let of_cluster = [
-        ("cluster", hex(known.decision.cluster)),
-        ("founders", nodes_to_json(&known.decision.founders)),
-        ("servers", nodes_to_json(&known.servers)),
-        ("as_of", known.as_of.into()),
-    ];
-    Value::Object(of_cluster.into_iter().chain(more).map(|(name, value)| (name.to_owned(), value)).collect())
-}
-
-fn state_from_json(value: &Value) -> Option<NodeState> {
-    // The object has a single key, which names the kind of state.
-    let (kind, of) = value.as_object()?.iter().next()?;
-    let decision = |of: &Value| Some(Decision { cluster: from_hex(of.get("cluster")?)?, founders: nodes_from_json(of.get("founders")?)? });
-    let known = |of: &Value| {
-        let servers = nodes_from_json(of.get("servers")?)?;
-        Some(ClusterView { decision: decision(of)?, servers, as_of: of.get("as_of")?.as_u64()? })
-    };
-
-    match kind.as_str() {
-        "unbound" => {
-            let entries = of.get("join")?.as_array()?.iter().map(|entry| entry.as_str().map(str::to_owned)).collect::<Option<_>>()?;
-            let promised = match of.get("promised")? {
-                Value::Null => None,
-                ballot => Some(ballot_from_json(ballot)?),
-            };
-            let accepted = match of.get("accepted")? {
-                Value::Null => None,
-                accepted => Some((ballot_from_json(accepted.get("ballot")?)?, decision(accepted)?)),
-            };
-            let met = match of.get("met") {
-                None => BTreeMap::new(),
-                Some(met) => met.as_object()?.iter().map(|(entry, of)| Some((entry.clone(), from_hex(of)?))).collect::<Option<_>>()?,
-            };
-            Some(NodeState::Unbound(Unbound { list: from_hex(of.get("list")?)?, entries, promised, accepted, met }))
-        }
-        "bound" => {
-            let role = match of.get("role")?.as_str()? {
-                "server" => Role::Server,
-                "client" => Role::Client,
-                _ => return None,
-            };
-            Some(NodeState::Bound { role, known: known(of)? })
-        }
-        "enlisted" => {
-            let id = |name: &str| u64::from_str_radix(of.get(name)?.as_str()?, 16).ok();
-            let grant = PromotionGrant { member: id("member")?, cluster: id("of")?, since: of.get("since")?.as_u64()? };
-            Some(NodeState::Promoted { known: known(of)?, grant })
-        }
-        "removed" => Some(NodeState::Removed { cluster: from_hex(of.get("cluster")?)? }),
-        _ => None,
-    }
-}
-
-fn ballot_to_json(ballot: &Ballot) -> Value {
-    json!({ "round": ballot.round, "by": hex(ballot.by.0) })
-}
-
-fn ballot_from_json(value: &Value) -> Option<Ballot> {
-    Some(Ballot { round: value.get("round")?.as_u64()?, by: NodeId(from_hex(value.get("by")?)?) })
-}
-
-fn nodes_to_json(nodes: &[NodeInfo]) -> Value {
-    let all = nodes.iter().map(|NodeInfo { node, name, peer_url, client_url }| {
-        json!({ "node": hex(node.0), "name": name, "peer_url": peer_url, "client_url": client_url })
-    });
-    all.collect()
-}
-
-fn nodes_from_json(value: &Value) -> Option<Vec<NodeInfo>> {
-    let text = |of: &Value, name: &str| of.get(name)?.as_str().map(str::to_owned);
-    let one = |of: &Value| {
-        let node = NodeId(from_hex(of.get("node")?)?);
-        Some(NodeInfo { node, name: text(of, "name")?, peer_url: text(of, "peer_url")?, client_url: text(of, "client_url")? })
-    };
-    value.as_array()?.iter().map(one).collect()
+    let fields = Fields::deserialize(whole).map_err(|err| damaged(&format!("a field is missing, or has a wrong value: {err}")))?;
+    Ok((fields.node, fields.state))
 }
 
 /// Checks that any object with a valid checksum is either rejected or round-trips. The input replaces a part of a valid state.
@@ -262,11 +148,16 @@ pub(crate) fn fuzz(input: &[u8]) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::fs;
 
     use super::super::node_dir::{DirOptions, NodeDir, SERVER};
-    use super::super::paxos::node_info;
+    use super::super::paxos::{Ballot, ClusterView, Decision, NodeInfo, PromotionGrant, Role, Unbound, node_info};
     use super::*;
+
+    fn hex(number: u128) -> Value {
+        format!("{number:032x}").into()
+    }
 
     fn states() -> Vec<NodeState> {
         let node_info = |id: u128| NodeInfo { name: format!("node \"{id}\""), ..node_info(id) };
@@ -287,20 +178,51 @@ mod tests {
         ]
     }
 
-    /// The file as the first release wrote it.
     #[test]
-    fn reads_first_release_file() {
-        let old = Map::from_iter([
-            ("format".to_owned(), 1.into()),
-            ("node".to_owned(), hex(9)),
-            ("state".to_owned(), json!({ "bound": { "role": "client", "cluster": hex(3), "founders": [], "servers": [], "as_of": 5 } })),
-        ]);
-        let known = ClusterView { decision: Decision { cluster: 3, founders: Vec::new() }, servers: Vec::new(), as_of: 5 };
-        let state = NodeState::Bound { role: Role::Client, known };
-        let text = seal(old);
-        assert!(matches!(decode(Path::new(FILE), text.as_bytes()), Ok((NodeId(9), read)) if read == state));
-        // The state is still written in the same form.
-        assert_eq!(encode(NodeId(9), &state), text);
+    fn stored_form_of_each_state_is_stable() {
+        let node = NodeInfo { node: NodeId(1), name: "a".into(), peer_url: "b".into(), client_url: "c".into() };
+        let nodes = json!([{ "node": hex(1), "name": "a", "peer_url": "b", "client_url": "c" }]);
+        let decision = Decision { cluster: 3, founders: vec![node] };
+        let known = ClusterView { decision: decision.clone(), servers: Vec::new(), as_of: 5 };
+        let (ballot, stored_ballot) = (Ballot { round: 2, by: NodeId(1) }, json!({ "round": 2, "by": hex(1) }));
+        let met = BTreeMap::from([("a:1".to_owned(), 7)]);
+        let cases = [
+            (
+                NodeState::Unbound(Unbound::default()),
+                json!({ "unbound": { "list": hex(0), "join": [], "promised": null, "accepted": null } }),
+            ),
+            (
+                NodeState::Unbound(Unbound {
+                    list: 4,
+                    entries: vec!["a:1".into()],
+                    promised: Some(ballot),
+                    accepted: Some((ballot, decision)),
+                    met,
+                }),
+                json!({ "unbound": {
+                    "list": hex(4), "join": ["a:1"], "promised": stored_ballot, "met": { "a:1": hex(7) },
+                    "accepted": { "ballot": stored_ballot, "cluster": hex(3), "founders": nodes },
+                } }),
+            ),
+            (
+                NodeState::Bound { role: Role::Client, known: known.clone() },
+                json!({ "bound": { "role": "client", "cluster": hex(3), "founders": nodes, "servers": [], "as_of": 5 } }),
+            ),
+            (
+                NodeState::Promoted { known, grant: PromotionGrant { member: 10, cluster: 11, since: 6 } },
+                json!({ "enlisted": {
+                    "cluster": hex(3), "founders": nodes, "servers": [], "as_of": 5,
+                    "member": "000000000000000a", "of": "000000000000000b", "since": 6,
+                } }),
+            ),
+            (NodeState::Removed { cluster: 3 }, json!({ "removed": { "cluster": hex(3) } })),
+        ];
+        for (state, stored) in cases {
+            let format = if stored.get("enlisted").is_some() { 2 } else { 1 };
+            let text = seal(Map::from_iter([("format".into(), format.into()), ("node".into(), hex(9)), ("state".into(), stored)]));
+            assert_eq!(encode(NodeId(9), &state), text);
+            assert_eq!(decode(Path::new(FILE), text.as_bytes()).unwrap(), (NodeId(9), state));
+        }
     }
 
     #[test]
@@ -315,7 +237,7 @@ mod tests {
     #[test]
     fn reads_the_file_of_a_host_that_preserves_the_order_of_keys() {
         let state = states().swap_remove(4);
-        let fields = format!("{{\n  \"state\": {},\n  \"node\": {},\n  \"format\": 1", state_to_json(&state), hex(9));
+        let fields = format!("{{\n  \"state\": {},\n  \"node\": {},\n  \"format\": 1", json!(state), hex(9));
         let crc = crc32c::crc32c(format!("{fields}\n}}\n").as_bytes());
         let text = format!("{fields},\n  \"crc32c\": \"{crc:08x}\"\n}}\n");
         assert_eq!(decode(Path::new(FILE), text.as_bytes()).unwrap(), (NodeId(9), state));

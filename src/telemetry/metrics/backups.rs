@@ -48,9 +48,18 @@ impl Shipping {
         self.unsaved_age() > 2 * self.interval + SHIPPING_GRACE
     }
 
-    pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({ "savedRevision": self.saved_revision, "unsavedSeconds": self.unsaved_age().as_secs(), "error": self.failure })
+    pub fn report(&self) -> ShippingReport {
+        ShippingReport { saved_revision: self.saved_revision, unsaved_seconds: self.unsaved_age().as_secs(), error: self.failure.clone() }
     }
+}
+
+/// [`Shipping`] in the form of the status and of a node's health.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ShippingReport {
+    pub saved_revision: i64,
+    pub unsaved_seconds: u64,
+    pub error: Option<String>,
 }
 
 /// The kinds of problems with a backup store, the most serious first: a problem may be the cause of those after it.

@@ -6,57 +6,31 @@
 
 use std::cmp::Reverse;
 
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
+use super::json::Document;
 use super::problems::{Problem, Severity, critical, warning};
 
-/// A `/status.json` of any release.
+/// The answer of one member or node.
 #[derive(Clone, Debug)]
 pub(crate) struct Published {
-    pub name: String,
-    /// The reason why writes fail, if they do.
-    pub refusal: Option<String>,
-    /// The whole document, including the keys that are not parsed into the other fields.
-    pub document: Value,
-    /// Whether the node is the leader.
-    pub leads: bool,
-    verdict: String,
-    problems: Vec<Problem>,
-    cluster_id: Option<String>,
-    is_server: bool,
-    /// The number of servers that answer this node.
-    answering: usize,
+    pub status: Document,
+    /// The same answer, including the keys that a later release has added.
+    json: Value,
 }
 
 impl Published {
-    /// Returns `None` if the document is not a status.
-    pub fn parse(document: Value) -> Option<Published> {
-        let optional = |value: &Value| value.as_str().map(str::to_owned);
-        let text = |value: &Value| optional(value).unwrap_or_default();
-        let problem = |found: &Value| Problem {
-            id: text(&found["id"]),
-            severity: if found["severity"] == Severity::Critical.name() { Severity::Critical } else { Severity::Warning },
-            title: text(&found["title"]),
-            detail: text(&found["detail"]),
-            action: text(&found["action"]),
-            server: optional(&found["server"]),
-            // Releases up to 0.1.7 do not publish `local`. Of their problems, only an expired certificate counts as local to the node.
-            is_local: found["local"].as_bool().unwrap_or(found["id"] == "certificate-expired"),
-        };
+    /// Returns `None` if the answer is not a status.
+    pub fn parse(json: Value) -> Option<Published> {
+        Some(Published { status: Document::deserialize(&json).ok()?, json })
+    }
+}
 
-        let servers = || document["servers"].as_array().into_iter().flatten();
-        Some(Published {
-            name: text(&document["name"]),
-            refusal: (document["writable"] != true).then(|| text(&document["reason"])),
-            // Releases up to 0.1.3 publish no verdict; their `state` stands in for it.
-            verdict: optional(&document["verdict"]).unwrap_or(optional(&document["state"])?),
-            problems: document["problems"].as_array()?.iter().map(problem).collect(),
-            cluster_id: optional(&document["etcdClusterId"]),
-            is_server: document["role"] == "server",
-            leads: servers().any(|server| server["role"] == "leader" && server["name"] == document["name"]),
-            answering: servers().filter(|server| server["error"].is_null()).count(),
-            document,
-        })
+impl Document {
+    /// Whether the node is the leader.
+    pub fn leads(&self) -> bool {
+        self.servers.iter().any(|server| server.role == "leader" && server.name == self.name)
     }
 
     fn has_problem(&self, id: &str) -> bool {
@@ -67,12 +41,13 @@ impl Published {
     /// ones. In order, a node ranks higher if it was not removed or replaced (`leaving`), can write, is a server, leads, and gets answers
     /// from more servers. Leading counts because only the leader knows why a scheduled backup has failed.
     fn rank(&self) -> impl Ord + use<> {
-        (!self.has_problem("leaving"), self.refusal.is_none(), self.is_server, self.leads, self.answering)
+        let answering = self.servers.iter().filter(|server| server.error.is_none()).count();
+        (!self.has_problem("leaving"), self.writable, self.role.as_deref() == Some("server"), self.leads(), answering)
     }
 
     /// Returns a problem if this status and `basis` come from different clusters. No member can detect that by itself.
-    fn other_cluster(&self, basis: &Published) -> Option<Problem> {
-        let (theirs, ours) = self.cluster_id.as_ref().zip(basis.cluster_id.as_ref()).filter(|(theirs, ours)| theirs != ours)?;
+    fn other_cluster(&self, basis: &Document) -> Option<Problem> {
+        let (theirs, ours) = self.etcd_cluster_id.as_ref().zip(basis.etcd_cluster_id.as_ref()).filter(|(theirs, ours)| theirs != ours)?;
         Some(critical(
             "different-clusters",
             format!("{} belongs to another cluster", self.name),
@@ -87,7 +62,8 @@ impl Published {
 /// The status of a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Combined {
-    pub basis: Published,
+    pub basis: Document,
+    basis_json: Value,
     pub verdict: String,
     /// Worst first, each with the name of the node that has reported it, unless that is the basis.
     pub problems: Vec<(Problem, Option<String>)>,
@@ -96,13 +72,13 @@ pub(crate) struct Combined {
 impl Combined {
     /// Returns `None` if there is no status.
     pub fn of(mut statuses: Vec<Published>) -> Option<Combined> {
-        statuses.sort_by_key(|status| Reverse(status.rank()));
+        statuses.sort_by_key(|published| Reverse(published.status.rank()));
         let mut others = statuses.into_iter();
-        let basis = others.next()?;
+        let Published { status: basis, json: basis_json } = others.next()?;
 
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
         let has_server_problem = basis.problems.iter().any(Problem::is_about_server);
-        for other in others {
+        for other in others.map(|published| published.status) {
             // For a node of another cluster, report the mismatch instead of the node's problems, whose remedies could do harm: a former
             // member would advise forcing yet another cluster.
             // The exception is `restore-abandoned`: the node has given up its restored cluster because the old cluster still runs. That
@@ -117,10 +93,10 @@ impl Combined {
             // Assume a partition between the basis and `other` if exactly one of them can write, and the basis reports a server as down,
             // lagging or unfit. The problems of `other` then describe the same outage from the other side, except for its *local* problems,
             // which lie with that node itself.
-            let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && has_server_problem;
+            let is_cut_off = other.writable != basis.writable && has_server_problem;
             for mut problem in other.problems {
                 // A new node that has yet to find the cluster is not critical while the cluster accepts writes.
-                if problem.id == "starting" && basis.refusal.is_none() {
+                if problem.id == "starting" && basis.writable {
                     problem.severity = Severity::Warning;
                 }
 
@@ -143,7 +119,7 @@ impl Combined {
 
         let is_only_elsewhere = basis.problems.is_empty() && !problems.is_empty();
         let verdict = if is_only_elsewhere { "Another node has a problem".into() } else { basis.verdict.clone() };
-        Some(Combined { basis, verdict, problems })
+        Some(Combined { basis, basis_json, verdict, problems })
     }
 
     /// Adds a warning for each of the operator's endpoints that has not answered; `failures` has each endpoint and its error. Members check
@@ -169,14 +145,14 @@ impl Combined {
     /// The basis's document, with the combined problems and verdict, and without its history of load samples.
     pub fn to_json(&self) -> Value {
         let problems = self.problems.iter().map(|(problem, reporter)| {
-            let mut problem = problem.to_json();
+            let mut problem = json!(problem);
             if let Some(name) = reporter {
                 problem["reportedBy"] = name.as_str().into();
             }
             problem
         });
 
-        let mut document = self.basis.document.as_object().cloned().unwrap_or_default();
+        let mut document = self.basis_json.as_object().cloned().unwrap_or_default();
         document.remove("history");
         document.insert("problems".into(), problems.collect());
         document.insert("verdict".into(), self.verdict.as_str().into());

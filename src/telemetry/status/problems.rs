@@ -10,6 +10,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::format::{argument, bytes, past, percent};
 use super::{Check, NodeRole, NodeWarning, Obstacle, ServerStatus, Status};
 use crate::proto::etcdserverpb::AlarmType;
@@ -26,7 +28,8 @@ const LAG_MAX: u64 = 1000;
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
 /// The severity of a problem. The variants are ordered from worst to mildest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Severity {
     Critical,
     Warning,
@@ -41,7 +44,7 @@ impl Severity {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Problem {
     /// A stable identifier for programs; the texts may change.
     pub id: String,
@@ -53,6 +56,7 @@ pub(crate) struct Problem {
     pub server: Option<String>,
     /// Whether the problem certainly lies with the reporting node itself. Any other problem could be a mere effect of that node being cut
     /// off.
+    #[serde(rename = "local")]
     pub is_local: bool,
 }
 

@@ -1,9 +1,15 @@
 //! The types of the Paxos that bootstraps a cluster: the values that nodes agree on, and the state that each node stores.
 //!
 //! The *JOIN list*, or just *the list*, holds the addresses of the nodes that take part. Each address is an *entry*.
+//!
+//! The types that derive `Serialize` are the format of [`kv-state.json`](super::super::state_file), so their fields keep their names.
 
 use std::collections::BTreeMap;
 use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::stored;
 
 use sha2::{Digest, Sha256};
 
@@ -11,8 +17,8 @@ use sha2::{Digest, Sha256};
 pub const JOIN_MAX: usize = 64;
 
 /// The id of a node's data directory, chosen when the directory is created: a node whose disk was wiped is a new node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeId(pub u128);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct NodeId(#[serde(with = "stored::hex")] pub u128);
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -27,14 +33,14 @@ impl fmt::Debug for NodeId {
 }
 
 /// A proposal number. It is unique, because node ids differ and each node only ever increases its own round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     pub round: u64,
     pub by: NodeId,
 }
 
 /// A node's identity and addresses, which other nodes need if it becomes a server.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeInfo {
     pub node: NodeId,
     /// The node's `HOSTNAME`, for display.
@@ -44,8 +50,9 @@ pub struct NodeInfo {
 }
 
 /// The value that Paxos decides, once for a JOIN list: a cluster, and its initial servers.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Decision {
+    #[serde(with = "stored::hex")]
     pub cluster: u128,
     /// The initial servers: one, three or five, depending on `KV_SERVERS` and the length of the list.
     pub founders: Vec<NodeInfo>,
@@ -59,8 +66,9 @@ impl Decision {
 }
 
 /// A cluster as its nodes know it: the decision that bootstrapped it, and its servers now.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterView {
+    #[serde(flatten)]
     pub decision: Decision,
     /// The servers, with their addresses. At first these are the founders.
     pub servers: Vec<NodeInfo>,
@@ -69,7 +77,8 @@ pub struct ClusterView {
 }
 
 /// The role of a node in its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Role {
     /// The node holds the data and votes.
     Server,
@@ -87,11 +96,13 @@ impl fmt::Display for Role {
 }
 
 /// The Raft membership granted to a promoted node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PromotionGrant {
     /// The node's member id.
+    #[serde(with = "stored::hex")]
     pub member: u64,
     /// The cluster's id in Raft, which is not [`Decision::cluster`].
+    #[serde(rename = "of", with = "stored::hex")]
     pub cluster: u64,
     /// The index of a Raft log entry at which the node is a member. Of two grants, the one with the higher index is newer.
     pub since: u64,
@@ -143,16 +154,30 @@ pub struct Refusal {
 }
 
 /// A node's persistent state. See [`Effect::Save`](super::Effect::Save).
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum NodeState {
     /// The node belongs to no cluster yet.
     Unbound(Unbound),
     /// The node belongs to the cluster `known`.
-    Bound { role: Role, known: ClusterView },
+    Bound {
+        role: Role,
+        #[serde(flatten)]
+        known: ClusterView,
+    },
     /// A client that was promoted. It becomes a server at its next start, and does not vote until it has the data.
-    Promoted { known: ClusterView, grant: PromotionGrant },
+    #[serde(rename = "enlisted")]
+    Promoted {
+        #[serde(flatten)]
+        known: ClusterView,
+        #[serde(flatten)]
+        grant: PromotionGrant,
+    },
     /// A node that an operator has removed. It no longer participates.
-    Removed { cluster: u128 },
+    Removed {
+        #[serde(with = "stored::hex")]
+        cluster: u128,
+    },
 }
 
 impl NodeState {
@@ -172,7 +197,8 @@ impl NodeState {
 }
 
 /// An acceptor's persistent state; empty for a new node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "stored::Unbound", into = "stored::Unbound")]
 pub struct Unbound {
     /// The [id](JoinList::id) and the addresses of the JOIN list under which `accepted` was accepted.
     pub list: u128,
