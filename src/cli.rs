@@ -25,7 +25,7 @@
 //! # Differences from etcd
 //! - Every invalid flag, variable, file or combination exits with 2; etcd exits with 1 for some of them.
 //! - A variable that is overridden by a flag causes a warning; etcd refuses to start, contrary to its own documentation.
-//! - An unknown key or a second YAML document in a file causes a warning; etcd ignores both silently.
+//! - An unknown key in a file causes a warning, and a second YAML document is refused; etcd ignores both silently.
 //! - A value that etcd accepts at startup but cannot work with, such as a negative duration, is replaced and causes a warning.
 //! - `--listen-client-urls` without `--advertise-client-urls` is always accepted; etcd accepts this in a file, but not in flags or
 //!   variables.
@@ -62,8 +62,7 @@ mod yaml;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fmt::Display;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use clap::ArgMatches;
@@ -71,6 +70,7 @@ use clap::ArgMatches;
 use crate::config::tls::is_private_key;
 use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Result};
+use crate::util::small_file;
 use args::{Env, Matched, match_args, required, utf8};
 use assignments::{ServerArgs, apply, etcd_variables, flag_of_variable, from_env};
 pub use backup::{BackupCommand, RestoreCommand};
@@ -89,8 +89,7 @@ pub(crate) use yaml::{PlainEntry, plain_entries};
 
 pub(crate) const CONFIG_FILE_IS_KEY: &str = "the configuration file is set to a key; set the path of a YAML or JSON file";
 
-/// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger file.
-pub const CONFIG_FILE_BYTES_MAX: usize = 1024 * 1024;
+const CONFIG_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Any command of the binary.
 #[derive(Clone)]
@@ -184,7 +183,7 @@ impl Note {
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    read_file: impl FnOnce(&Path) -> io::Result<String>,
 ) -> Result<Action> {
     match parse_invocation(args, env, read_file)? {
         Invocation::Action(Action::Run(run)) => run.check_plain_server().map(|()| Action::Run(run)),
@@ -207,7 +206,7 @@ pub fn help_command(first_arg: &OsStr) -> String {
 pub fn parse_invocation(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    read_file: impl FnOnce(&Path) -> io::Result<String>,
 ) -> Result<Invocation> {
     let args = args.into_iter().map(|arg| utf8(arg, "argument")).collect::<Result<Vec<_>>>()?;
     let env = &Vec::from_iter(env);
@@ -242,7 +241,7 @@ pub fn parse_invocation(
     }))
 }
 
-fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<Action> {
+fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<Action> {
     let args = ServerArgs::parse(matches)?;
     if args.wants_version {
         return Ok(Action::Print(commands::version()));
@@ -259,7 +258,7 @@ fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -
 fn load_settings(
     args: ServerArgs,
     env: &Env,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    read_file: impl FnOnce(&Path) -> io::Result<String>,
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,
     refuse: &mut dyn FnMut(Error) -> Result<()>,
@@ -284,7 +283,7 @@ fn load_settings(
 fn read_settings(
     ServerArgs { assignments, config_file, .. }: ServerArgs,
     env: &Env,
-    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    read_file: impl FnOnce(&Path) -> io::Result<String>,
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,
     refuse: &mut dyn FnMut(Error) -> Result<()>,
@@ -320,7 +319,8 @@ fn read_settings(
                 notes.push(Note::warning(format!("ignored because a configuration file is set: {}", ignored.join(", "))));
             }
 
-            let text = config_text(&path, read_file(Path::new(&path)))?;
+            let text =
+                read_file(Path::new(&path)).map_err(|err| Error::Config(format!("cannot read the configuration file {path:?}: {err}")))?;
             let mut load = || {
                 let (assignments, unknown_keys) = yaml::assignments(&text)?;
                 notes.extend(unknown_keys);
@@ -340,33 +340,10 @@ fn read_settings(
     Ok(())
 }
 
-fn config_text(path: &str, bytes: io::Result<Vec<u8>>) -> Result<String> {
-    let unusable = |why: &dyn Display| Error::Config(format!("cannot read the configuration file {path:?}: {why}"));
-    let bytes = bytes.map_err(|error| unusable(&error))?;
-    if bytes.len() > CONFIG_FILE_BYTES_MAX {
-        return Err(unusable(&format!("it is larger than {CONFIG_FILE_BYTES_MAX} bytes")));
-    }
-    // A file that begins with a UTF-16 byte order mark is decoded as UTF-16. Any other must be UTF-8.
-    let utf16 =
-        |bytes: &[u8], unit: fn([u8; 2]) -> u16| String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>());
-    match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes).ok(),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes).ok(),
-        _ => String::from_utf8(bytes).ok(),
-    }
-    .ok_or_else(|| unusable(&"it is not UTF-8"))
-}
-
 /// Reads a configuration file, for [`parse`].
 ///
 /// # Errors
-/// I/O errors from opening or reading the file, and [`io::ErrorKind::FileTooLarge`] beyond [`CONFIG_FILE_BYTES_MAX`].
-pub fn read_config_file(path: &Path) -> io::Result<Vec<u8>> {
-    let limit = CONFIG_FILE_BYTES_MAX as u64;
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > limit {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than {limit} bytes")));
-    }
-    Ok(bytes)
+/// I/O errors, also if the file is not text or is larger than 1 MiB.
+pub fn read_config_file(path: &Path) -> io::Result<String> {
+    small_file::read_text(path, CONFIG_FILE_BYTES_MAX)
 }

@@ -11,6 +11,8 @@ pub(crate) mod progress;
 pub(crate) mod setters;
 pub(crate) mod shortage;
 pub(crate) mod silence;
+pub(crate) mod small_file;
+pub(crate) mod spelling;
 pub(crate) mod stopwatch;
 pub(crate) mod sync;
 pub(crate) mod timetable;

@@ -24,7 +24,7 @@ fuzz_target!(|data: &[u8]| {
         .collect();
     let file = lines.next().unwrap_or_default();
     for args in [args.clone(), args.into_iter().chain(["--config-file=f".into()]).collect()] {
-        if let Ok(Action::Run(run)) = parse(args, env.clone(), |_| Ok(file.as_bytes().to_vec())) {
+        if let Ok(Action::Run(run)) = parse(args, env.clone(), |_| Ok(file.to_owned())) {
             run.config.validate().expect("an accepted configuration is valid");
             // Deriving values from a valid configuration must not fail.
             let _ = (run.config.quota(), run.config.grpc_keepalive(), run.config.effective_data_dir());

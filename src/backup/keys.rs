@@ -18,6 +18,7 @@ use super::owner::Owner;
 use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 use crate::storage::files;
+use crate::util::small_file::read_text;
 
 #[cfg(feature = "encryption")]
 mod cipher;
@@ -65,19 +66,12 @@ impl Keys {
         BackupConfig::check_key_file(file)?;
         let invalid = |why: String| Error::Config(format!("the key file of backups, {}, {why}", file.display()));
 
-        let mut bytes = Vec::new();
-        let read = std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-        let len = read.map_err(|err| Error::io("read", file, err).unless_shortage(|err| invalid(format!("cannot be read: {err}"))))?;
-        if len as u64 > FILE_BYTES_MAX {
-            return Err(invalid(format!("is larger than {FILE_BYTES_MAX} bytes")));
-        }
-        Keys::parse(&bytes).map_err(|why| invalid(format!("{why}; `quorate backup key FILE` creates a key file")))
+        let unreadable = |err| Error::io("read", file, err).unless_shortage(|err| invalid(format!("cannot be read: {err}")));
+        let text = read_text(file, FILE_BYTES_MAX).map_err(unreadable)?;
+        Keys::parse(&text).map_err(|why| invalid(format!("{why}; `quorate backup key FILE` creates a key file")))
     }
 
-    fn parse(bytes: &[u8]) -> Result<Keys, String> {
-        // Accept a file with a byte order mark, or in UTF-16, by dropping NUL and non-ASCII bytes. Keys are ASCII, so a valid key loses no
-        // character. A damaged key is still refused, because it fails its checksum.
-        let text: String = bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
+    fn parse(text: &str) -> Result<Keys, String> {
         let text = text.replace("\r\n", "\n");
 
         let mut keys = Vec::new();
@@ -212,8 +206,8 @@ mod tests {
     #[test]
     fn first_key_encrypts_and_all_decrypt() {
         let [old, new] = [new_key(), new_key()];
-        let both = Keys::parse(format!("{new}{old}").as_bytes()).unwrap();
-        let old = Keys::parse(old.as_bytes()).unwrap();
+        let both = Keys::parse(&format!("{new}{old}")).unwrap();
+        let old = Keys::parse(&old).unwrap();
 
         assert_eq!(decrypt(&both, &old.encrypt(b"text".into()).unwrap()).unwrap(), b"text");
         let newer = both.encrypt(b"text".into()).unwrap();
@@ -224,7 +218,7 @@ mod tests {
 
     #[test]
     fn truncated_or_plain_object_is_damaged() {
-        let keys = Keys::parse(new_key().as_bytes()).unwrap();
+        let keys = Keys::parse(&new_key()).unwrap();
         let whole = keys.encrypt(vec![7; 100]).unwrap();
         for bytes in
             [&b""[..], b"plain text", &whole[..100], &whole[..whole.len() - 120], &whole[..whole.len() - 116], &whole[..whole.len() - 1]]
@@ -239,10 +233,12 @@ mod tests {
         let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let texts = [format!("\u{feff}{clean}"), clean.replace('\n', " \r\n\r\n"), clean.replace('\n', "\r"), clean.trim().into()];
         for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
-            assert_eq!(Keys::parse(&bytes).unwrap().keys.len(), 1);
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(Keys::load(Some(file.path())).unwrap().ids, Keys::parse(&clean).unwrap().ids);
         }
 
-        let error = Keys::parse(&clean.as_bytes()[..clean.len() - 2]).err().unwrap();
+        let error = Keys::parse(&clean[..clean.len() - 2]).err().unwrap();
         assert!(error.contains("line 2"), "{error}");
         assert!(!error.contains("AGE-SECRET"), "{error}");
     }
@@ -252,7 +248,7 @@ mod tests {
     fn plain_x25519_key_is_accepted() {
         use age::secrecy::ExposeSecret;
 
-        let keys = Keys::parse(age::x25519::Identity::generate().to_string().expose_secret().as_bytes()).unwrap();
+        let keys = Keys::parse(age::x25519::Identity::generate().to_string().expose_secret()).unwrap();
         assert_eq!(decrypt(&keys, &keys.encrypt(b"text".into()).unwrap()).unwrap(), b"text");
     }
 
@@ -284,7 +280,7 @@ mod tests {
             }
         }
 
-        let mut writer = encrypting(Box::new(SmallDisk(10_000)), &Keys::parse(new_key().as_bytes()).unwrap()).unwrap();
+        let mut writer = encrypting(Box::new(SmallDisk(10_000)), &Keys::parse(&new_key()).unwrap()).unwrap();
         let written = writer.write(&vec![0; 200_000]);
         assert!(matches!(&written, Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull), "{written:?}");
     }

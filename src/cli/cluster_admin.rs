@@ -89,7 +89,7 @@ pub(super) fn command() -> Command {
         .subcommand(subcommand("recover", RECOVER_FLAGS).about("Recover from a lost quorum, or from a divergence.").long_about(RECOVER))
 }
 
-pub(super) fn parse(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<ClusterCommand> {
+pub(super) fn parse(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<ClusterCommand> {
     let (name, matches) = matches.subcommand().ok_or_else(|| Error::Config("the command cluster needs shrink or recover".into()))?;
     let mut switches = Switches::default();
     let operation = if name == "shrink" {

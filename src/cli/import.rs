@@ -87,7 +87,7 @@ pub(super) fn parse_export(matches: &ArgMatches) -> BackupCommand {
 }
 
 /// Parses `quorate import`. `env` and `read_file` supply etcd's variables and configuration file for `--check`.
-pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<Action> {
+pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<Action> {
     let flags = read_flags(matches, CHECK_FLAGS)?;
     let etcd_dir: PathBuf = required(matches, "ETCD_DIR");
     let etcd_flags: Vec<String> = values(matches, "ETCD_FLAGS").map(str::to_owned).collect();
@@ -129,7 +129,7 @@ fn require_etcd_dir(etcd_dir: &Path) -> Result<()> {
 }
 
 /// Loads etcd's settings, and collects errors instead of stopping at the first.
-fn review_settings(etcd_flags: &[String], env: &Env, read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> SettingsReview {
+fn review_settings(etcd_flags: &[String], env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> SettingsReview {
     let mut refused = Vec::new();
     let args = parse_etcd_flags(etcd_flags, &mut refused);
 

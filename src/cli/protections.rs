@@ -1,6 +1,6 @@
 //! Warnings for settings that should protect the data, by authentication, encryption or backups, but do not work as they were written.
 //!
-//! These are not errors, so that a configuration that works with an earlier release still starts. No warning quotes a value.
+//! No warning quotes a value.
 
 use std::ffi::OsString;
 
@@ -11,6 +11,10 @@ use super::Note;
 /// The settings whose absence leaves data unprotected, each with its purpose.
 const PROTECTIONS: [(&str, &str); 3] =
     [("root-password", "enable authentication"), ("root-password-file", "enable authentication"), ("backup-key-file", "encrypt backups")];
+
+pub(super) fn is_protection(key: &str) -> bool {
+    PROTECTIONS.iter().any(|(name, _)| name.eq_ignore_ascii_case(key))
+}
 
 /// The warning for an empty value of a flag, which usually means that a secret was not filled in. `source` is the name as it was written.
 /// `None` unless the flag is in `PROTECTIONS`.
@@ -36,27 +40,10 @@ pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> 
     }
 }
 
-/// The warning for a key in the configuration file that should set a protection, if YAML has dropped or converted its value, as it does
-/// with `#x`, `!x` or `012`. `value` is the parsed value, `scalar` is that value as the text that the flag gets, and `text` is the whole
-/// file.
-pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str) -> Option<Note> {
-    // Return early unless the key is in `PROTECTIONS`.
-    let empty = of_empty(key, key)?;
-    // Find the value as it was typed, on the last line that has the key.
-    let typed = text.lines().filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix(key)?.strip_prefix(':')).next_back();
-    let typed = typed.unwrap_or_default().trim();
-
-    let is_as_typed = match value {
-        Value::Null => return Some(Note::warning(format!("{}; if it begins with # or !, put it in quotes", empty.text))),
-        // An empty string gets the same warning as a missing value.
-        Value::String(parsed) if parsed.is_empty() => return of_key(key, &Value::Null, None, ""),
-        // YAML strips a leading tag (`!x`) or anchor (`&x`) from the value.
-        Value::String(_) => !typed.starts_with(['!', '&']),
-        // YAML has read another type, such as a number, which may be spelled differently once it is text again.
-        _ => scalar == Some(typed),
-    };
-    (!is_as_typed)
-        .then(|| Note::warning(format!("YAML has converted the value of {key}, so it differs from the typed one; put it in quotes")))
+/// The warning for a key in the configuration file that should set a protection, if its value is empty. YAML drops `#x` and `!x`.
+pub(super) fn of_key(key: &str, value: &Value) -> Option<Note> {
+    let empty = of_empty(key, key).filter(|_| value.is_null() || value == "")?;
+    Some(Note::warning(format!("{}; if it begins with # or !, put it in quotes", empty.text)))
 }
 
 #[cfg(test)]
@@ -77,12 +64,14 @@ mod tests {
 
     #[test]
     fn password_in_a_file_is_as_typed_or_named() {
-        let of = |typed: &str| warnings("--config-file=f", &[], &format!("root-password: {typed}\n"));
-        for typed in ["", "\"\"", "!Xk29", "#Xk29", "&Xk29", "012345", "0x1F", "1e3", "no", "~"] {
-            assert!(of(typed).contains("root-password"), "{typed}");
+        let file = |typed: &str| format!("root-password: {typed}\n");
+        for typed in ["", "\"\"", "!Xk29", "#Xk29", "&Xk29", "~"] {
+            assert!(warnings("--config-file=f", &[], &file(typed)).contains("root-password"), "{typed}");
         }
-        for typed in ["Xk29", "12345", "'#Xk29'", "\"012345\""] {
-            assert_eq!(of(typed), "", "{typed}");
+        for typed in ["Xk29", "12345", "012345", "0x1F", "1e3", "no", "'#Xk29'", "'012345'"] {
+            let Ok(Action::Run(run)) = crate::cli::parse(["--config-file=f".into()], [], |_| Ok(file(typed))) else { panic!("{typed}") };
+            assert_eq!(run.standalone.root_password.unwrap().0, typed.trim_matches('\''));
+            assert!(run.notes.iter().all(|note| !note.is_warning), "{typed}");
         }
     }
 

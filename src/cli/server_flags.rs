@@ -241,13 +241,7 @@ pub(super) fn find(name: &str) -> Option<(&'static Flag<ServerSettings>, bool)> 
 
 /// The flag whose name is most similar to a misspelt name, if any is similar enough.
 pub(super) fn nearest(name: &str) -> Option<&'static str> {
-    // All flag names are much shorter than this limit, so longer input is not worth comparing.
-    const NAME_LENGTH_MAX: usize = 64;
-    if name.len() > NAME_LENGTH_MAX {
-        return None;
-    }
-    let distance_max = 1 + name.len() / 4;
-    all().map(|flag| (strsim::levenshtein(name, flag.name), flag.name)).filter(|(d, _)| *d <= distance_max).min().map(|(_, name)| name)
+    crate::util::spelling::nearest(name, all().map(|flag| flag.name), |name| name)
 }
 
 fn set_cluster_state(settings: &mut ServerSettings, value: &str) -> Parsed {

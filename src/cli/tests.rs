@@ -64,7 +64,7 @@ fn run_case(case: &str) -> String {
         }
     }
     let read = |path: &Path| match file_name {
-        Some(name) if name == path => Ok(file.into_bytes()),
+        Some(name) if name == path => Ok(file),
         _ => Err(io::Error::new(io::ErrorKind::NotFound, "no such file")),
     };
     let outcome = match parse(args, env, read) {
@@ -217,17 +217,8 @@ fn manual_page_has_a_section_for_each_runnable_command() {
 }
 
 #[test]
-fn utf16_file_is_decoded_in_both_byte_orders() {
-    let units = || "\u{feff}name: zürich\n".encode_utf16();
-    for bytes in [units().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(), units().flat_map(u16::to_be_bytes).collect()] {
-        let Ok(Action::Run(run)) = parse(["--config-file=x".into()], [], |_| Ok(bytes)) else { panic!("not a server") };
-        assert_eq!(run.config.name, "zürich");
-    }
-}
-
-#[test]
 fn file_value_of_the_wrong_type_names_the_expected_form() {
-    let parse_file = |text: &str| parse(["--config-file=x".into()], [], |_| Ok(text.as_bytes().to_vec()));
+    let parse_file = |text: &str| parse(["--config-file=x".into()], [], |_| Ok(text.into()));
     for (text, expected) in [
         ("quota-backend-bytes: true", "a size such as 512Mi"),
         ("grpc-keepalive-interval: 1.5", "a duration such as 5m30s"),
@@ -290,7 +281,9 @@ fn plain_numbers_have_no_exponent() {
 
 #[test]
 fn oversized_file_is_rejected() {
-    let error = parse(["--config-file=x".into()], [], |_| Ok(vec![b' '; CONFIG_FILE_BYTES_MAX + 1])).unwrap_err().to_string();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, vec![b' '; CONFIG_FILE_BYTES_MAX as usize + 1]).unwrap();
+    let error = parse(["--config-file".into(), file.path().into()], [], read_config_file).unwrap_err().to_string();
     assert!(error.contains("larger than"), "{error}");
 }
 
@@ -299,7 +292,7 @@ fn hostile_files_are_rejected() {
     let bomb = "a: &a [x,x,x,x,x,x,x,x,x,x]\nb: &b [*a,*a,*a,*a,*a,*a,*a,*a,*a,*a]\nc: &c [*b,*b,*b,*b,*b,*b,*b,*b,*b,*b]\n\
                 d: &d [*c,*c,*c,*c,*c,*c,*c,*c,*c,*c]\ne: [*d,*d,*d,*d,*d,*d,*d,*d,*d,*d]\n";
     for text in [bomb.to_owned(), "[".repeat(100_000), "{a: ".repeat(100_000), "- ".repeat(100_000), "a: ".repeat(100_000)] {
-        let result = parse(["--config-file=x".into()], [], |_| Ok(text.clone().into_bytes()));
+        let result = parse(["--config-file=x".into()], [], |_| Ok(text.clone()));
         assert!(result.is_err(), "{}", &text[..20]);
     }
 }
@@ -313,7 +306,7 @@ proptest! {
             args.push("--config-file=f".into());
         }
         let env = vars.into_iter().map(|(name, value)| (name.into(), value.into()));
-        if let Ok(Action::Run(run)) = parse(args, env, |_| file.map(String::into_bytes).ok_or_else(|| io::ErrorKind::NotFound.into())) {
+        if let Ok(Action::Run(run)) = parse(args, env, |_| file.ok_or_else(|| io::ErrorKind::NotFound.into())) {
             prop_assert!(run.config.validate().is_ok());
         }
     }

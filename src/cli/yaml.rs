@@ -9,7 +9,7 @@
 //!
 //! The configuration file of an embedded node has other keys, and no sections. [`plain_entries`] parses it with the same limits.
 
-use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
 use super::assignments::Assignment;
@@ -54,11 +54,8 @@ const SECTIONS: &[(&str, &[(&str, &str)])] = &[
 pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
     let mut assignments = Vec::new();
     let mut notes = Vec::new();
-    let (text, rest) = split_first_document(text);
-    if rest.lines().any(has_content) {
-        notes.push(Note::warning("the configuration file has more than one YAML document; only the first is used".into()));
-    }
-    for (key, value) in entries(text)? {
+    // etcd lets YAML convert any value, so `name: 01` means 1. It has no setting for a password, which must stay as it was typed.
+    for (key, value) in as_typed(text, &entries(text)?, protections::is_protection)? {
         let name = key.to_ascii_lowercase();
         if let Some((section, keys)) = SECTIONS.iter().find(|(section, _)| *section == name) {
             let inside = match value {
@@ -76,35 +73,12 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
         } else {
             // A `Command` flag (`version`, `config-file`) is an instruction, not a setting. In a file it counts as an unknown key.
             let flag = server_flags::find(&name).filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command));
-            // Warn if YAML has dropped or changed the value of a root password or a backup key file.
-            notes.extend(protections::of_key(&name, &value, scalar(value.clone()).as_deref(), text));
+            // Warn if YAML has dropped the value of a root password or a backup key file.
+            notes.extend(protections::of_key(&name, &value));
             push(flag, name, value, &mut assignments, &mut notes)?;
         }
     }
     Ok((assignments, notes))
-}
-
-/// Splits a file before the marker that ends its first document. A marker (`---` or `...`) begins a line, and cannot be part of a value.
-fn split_first_document(text: &str) -> (&str, &str) {
-    let mut at = 0;
-    // Whether the first document has begun. A marker before any content opens that document instead of ending it.
-    let mut has_begun = false;
-    for line in text.split_inclusive('\n') {
-        let word = line.trim_start_matches('\u{feff}').split([' ', '\t', '\r', '\n']).next();
-        let is_marker = matches!(word, Some("---" | "..."));
-        if is_marker && has_begun {
-            break;
-        }
-        has_begun |= is_marker || has_content(line);
-        at += line.len();
-    }
-    text.split_at(at)
-}
-
-/// Whether a line contains anything other than a document marker, a comment or a directive.
-fn has_content(line: &str) -> bool {
-    let line = line.trim_start_matches('\u{feff}').trim_start_matches("---").trim_start_matches("...").trim();
-    !line.is_empty() && !line.starts_with(['#', '%'])
 }
 
 /// Flattens a section to lower-case keys, with `outer.inner` for nested sections. [`DEPTH_MAX`] bounds the recursion.
@@ -119,29 +93,33 @@ fn flattened(prefix: &str, section: Map<String, Value>) -> Vec<(String, Value)> 
     entries.collect()
 }
 
-/// The parser's options, which enforce the limits on depth and size.
-fn options() -> serde_saphyr::Options {
-    serde_saphyr::options! {
+/// Parses a file, within the limits on depth and size.
+fn parse(text: &str, seed: TopLevel<'_>) -> Result<Vec<(String, Value)>> {
+    let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX, max_documents: 2 },
         duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
         with_snippet: false,
-    }
-}
-
-/// Converts the parser's error. Only [`plain_entries`] can get the error for a second document, because [`assignments`] cuts that document
-/// off before parsing.
-fn parse_error(error: serde_saphyr::Error) -> Error {
-    Error::Config(match error {
-        serde_saphyr::Error::MultipleDocuments { .. } => {
-            "the configuration file contains more than one YAML document; only one is allowed".into()
-        }
-        error => format!("cannot parse the configuration file: {error}"),
+    };
+    // Templates often leave a last `---`, which begins an empty document.
+    let text = text.trim_end().strip_suffix("\n---").unwrap_or(text);
+    serde_saphyr::with_deserializer_from_str_with_options(text, options, |file| file.deserialize_any(seed)).map_err(|error| {
+        Error::Config(match error {
+            serde_saphyr::Error::MultipleDocuments { .. } => {
+                "the configuration file contains more than one YAML document; only one is allowed".into()
+            }
+            error => format!("cannot parse the configuration file: {error}"),
+        })
     })
 }
 
 /// Parses the top-level entries of a file. Repeated keys are preserved.
 fn entries(text: &str) -> Result<Vec<(String, Value)>> {
-    serde_saphyr::from_str_with_options(text, options()).map(|TopLevelEntries(entries)| entries).map_err(parse_error)
+    parse(text, TopLevel { converted: &[], is_text: |_| false })
+}
+
+/// Undoes YAML's conversions in the `converted` entries of `text`, for the keys that `is_text` selects.
+fn as_typed(text: &str, converted: &[(String, Value)], is_text: fn(&str) -> bool) -> Result<Vec<(String, Value)>> {
+    parse(text, TopLevel { converted, is_text })
 }
 
 /// A top-level key with its value as text. A list of scalars is joined with commas, and null is the empty string.
@@ -155,56 +133,18 @@ pub(crate) struct PlainEntry {
 
 /// Parses a file whose values are scalars or lists of scalars. Repeated keys are preserved.
 pub(crate) fn plain_entries(text: &str) -> Result<Vec<PlainEntry>> {
-    let mut plain = Vec::new();
-    let entries = entries(text)?;
-    for (key, value) in &entries {
-        let converted = match value.clone() {
-            Value::Null => Some(String::new()),
-            Value::Array(items) => items.into_iter().map(scalar).collect::<Option<Vec<_>>>().map(|items| items.join(",")),
-            value => scalar(value),
-        };
-        let invalid = || Error::Config(format!("invalid value for {key}: it must be a string, a number or a list of them"));
-        plain.push(PlainEntry { key: key.clone(), typed: String::new(), converted: converted.ok_or_else(invalid)? });
-    }
-
-    // Parse the file again, this time without YAML's conversions, to fill in `typed`.
-    if !entries.is_empty() {
-        let typed = serde_saphyr::with_deserializer_from_str_with_options(text, options(), |file| TypedValues(&entries).deserialize(file));
-        plain.iter_mut().zip(typed.map_err(parse_error)?).for_each(|(entry, typed)| entry.typed = typed);
-    }
-    Ok(plain)
-}
-
-/// Reads the values of a file again, as strings. The entries of the first pass tell scalars from lists.
-struct TypedValues<'a>(&'a [(String, Value)]);
-
-impl<'de> DeserializeSeed<'de> for TypedValues<'_> {
-    type Value = Vec<String>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> std::result::Result<Vec<String>, D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for TypedValues<'_> {
-    type Value = Vec<String>;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        TopLevelVisitor.expecting(f)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Vec<String>, A::Error> {
-        let mut values = Vec::new();
-        while map.next_key::<String>()?.is_some() {
-            // Both passes see the keys in the same order, so `values.len()` is the index of this key in the first pass.
-            values.push(match self.0.get(values.len()) {
-                Some((_, Value::Null)) | None => map.next_value::<IgnoredAny>().map(|_| String::new())?,
-                Some((_, Value::Array(_))) => map.next_value::<Vec<String>>()?.join(","),
-                Some(_) => map.next_value()?,
-            });
-        }
-        Ok(values)
-    }
+    let joined = |value| match value {
+        Value::Null => Some(String::new()),
+        Value::Array(items) => items.into_iter().map(scalar).collect::<Option<Vec<_>>>().map(|items| items.join(",")),
+        value => scalar(value),
+    };
+    let converted = entries(text)?;
+    let typed = as_typed(text, &converted, |_| true)?;
+    let plain = typed.into_iter().zip(converted).map(|((key, typed), (_, converted))| match joined(typed).zip(joined(converted)) {
+        Some((typed, converted)) => Ok(PlainEntry { key, typed, converted }),
+        None => Err(Error::Config(format!("invalid value for {key}: it must be a string, a number or a list of them"))),
+    });
+    plain.collect()
 }
 
 /// A string, number or boolean as text; `None` for any other value.
@@ -277,38 +217,41 @@ fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String
     Ok(Some(text))
 }
 
-/// A map that preserves repeated keys; empty for an empty document.
-struct TopLevelEntries(Vec<(String, Value)>);
-
-impl<'de> Deserialize<'de> for TopLevelEntries {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        deserializer.deserialize_any(TopLevelVisitor)
-    }
+/// Reads a map, and preserves repeated keys. The parser gives a value as it was typed only if it is asked for a string, so that takes a
+/// second pass, which knows from the first where the scalars are.
+struct TopLevel<'a> {
+    /// The entries of the first pass; empty during that pass.
+    converted: &'a [(String, Value)],
+    is_text: fn(&str) -> bool,
 }
 
-struct TopLevelVisitor;
-
-impl<'de> Visitor<'de> for TopLevelVisitor {
-    type Value = TopLevelEntries;
+impl<'de> Visitor<'de> for TopLevel<'_> {
+    type Value = Vec<(String, Value)>;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("keys and values, such as name: node-1")
     }
 
-    fn visit_unit<E>(self) -> std::result::Result<TopLevelEntries, E> {
-        Ok(TopLevelEntries(Vec::new()))
+    fn visit_unit<E>(self) -> std::result::Result<Self::Value, E> {
+        Ok(Vec::new())
     }
 
     /// A wrong file, such as one with variables, a private key or a token, parses as one string. The default error would quote its secrets.
-    fn visit_str<E: serde::de::Error>(self, _: &str) -> std::result::Result<TopLevelEntries, E> {
+    fn visit_str<E: serde::de::Error>(self, _: &str) -> std::result::Result<Self::Value, E> {
         Err(E::invalid_type(serde::de::Unexpected::Other("plain text"), &self))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<TopLevelEntries, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Self::Value, A::Error> {
         let mut entries = Vec::new();
-        while let Some(entry) = map.next_entry()? {
-            entries.push(entry);
+        let is_scalar = |value: &Value| scalar(value.clone()).is_some();
+        while let Some(key) = map.next_key::<String>()? {
+            let value = match self.converted.get(entries.len()).filter(|_| (self.is_text)(&key)) {
+                Some((_, Value::Array(items))) if items.iter().all(is_scalar) => map.next_value::<Vec<String>>()?.into(),
+                Some((_, value)) if is_scalar(value) => map.next_value::<String>()?.into(),
+                _ => map.next_value()?,
+            };
+            entries.push((key, value));
         }
-        Ok(TopLevelEntries(entries))
+        Ok(entries)
     }
 }

@@ -33,21 +33,13 @@ pub(crate) fn switch(text: &str) -> Result<bool, String> {
 
 /// A number of bytes, with an optional unit in upper or lower case. As in Kubernetes, `M` is a power of 1000, and `Mi` one of 1024.
 pub(crate) fn size<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
-    let bytes = || {
-        let text = text.trim().to_ascii_lowercase();
-        let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-        let unit = unit.strip_suffix('b').unwrap_or(unit);
-        let (prefix, base) = unit.strip_suffix('i').filter(|prefix| !prefix.is_empty()).map_or((unit, 1000_i128), |prefix| (prefix, 1024));
-        let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
-
-        // Stay in integers: 1.5G is 15 * 1000^3 / 10. A fraction needs a unit.
-        let number = number.trim_end();
-        let has_fraction = |(_, fraction): &(&str, &str)| power > 0 && fraction.bytes().all(|byte| byte.is_ascii_digit());
-        let (whole, fraction) = number.split_once('.').filter(has_fraction).unwrap_or((number, ""));
-        let digits: i128 = format!("{whole}{fraction}").parse().ok()?;
-        T::try_from(digits.checked_mul(base.pow(power as u32))? / 10_i128.checked_pow(fraction.len() as u32)?).ok()
-    };
-    bytes().ok_or_else(|| "it must be a number of bytes, or a size such as 512Mi, 512M or 1.5G".into())
+    let text = text.trim();
+    // `ByteSize` has no negative numbers, rounds a fraction of a byte, and saturates.
+    let with_unit = || text.parse::<bytesize::ByteSize>().ok().filter(|size| text.ends_with(char::is_alphabetic) && size.0 < u64::MAX);
+    let bytes = text.parse().ok().or_else(|| with_unit().map(|size| i128::from(size.0)));
+    bytes
+        .and_then(|bytes| T::try_from(bytes).ok())
+        .ok_or_else(|| "it must be a number of bytes, or a size such as 512Mi, 512M or 1.5G".into())
 }
 
 /// Parses the list of prefixes to mirror. The entry `all` stands for the empty prefix, which covers all keys. The whole value may also be a
@@ -74,6 +66,18 @@ mod tests {
         }
         for kept in ["\"", "\"a", "\"a\",\"b\"", "it's", "'a\""] {
             assert_eq!(unquoted(kept), kept);
+        }
+    }
+
+    #[test]
+    fn sizes_have_decimal_and_binary_units() {
+        for (text, bytes) in
+            [("-1", -1), ("7", 7), ("7b", 7), ("512M", 512_000_000), ("512Mi", 512 << 20), ("2 gib", 2 << 30), ("1.5G", 1_500_000_000)]
+        {
+            assert_eq!(size::<i64>(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "G", "1.5", "-1G", "1x", "1e9", "99999999999T"] {
+            assert!(size::<u64>(text).is_err(), "{text}");
         }
     }
 

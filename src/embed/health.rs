@@ -59,7 +59,7 @@ use crate::util::sync::lock;
 pub(super) struct Report {
     name: String,
     zone: String,
-    /// A warning for each setting that is still parsed as an earlier release parsed it.
+    /// A warning for each setting that keeps the whitespace or quotes around its value.
     misread_settings: Vec<String>,
     has_backup_store: bool,
     pub availability: watch::Receiver<Availability>,

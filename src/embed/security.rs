@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use super::bootstrap::client::{CONNECT_TIMEOUT, Dialer, is_tls};
 use super::bootstrap::paxos::{ClusterView, NodeId, NodeState, Role};
-use super::config::tls::{ETCD, NODES, PEERS, older_tokens};
+use super::config::tls::{ETCD, NODES, PEERS, previous_token};
 use super::config::{Backend, EmbedConfig, TlsMode};
 use crate::client::RemoteOptions;
 use crate::config::Url;
@@ -117,7 +117,7 @@ impl Security {
         if config.backend == Backend::Embedded && config.token.is_weak() {
             tracing::warn!("KV_TOKEN is easy to guess; `quorate node token` prints a strong one");
         }
-        let dialer = Dialer { token: config.token.clone(), older_tokens: older_tokens(config), connector, tls: None };
+        let dialer = Dialer { token: config.token.clone(), previous_token: previous_token(config), connector, tls: None };
         Ok(Security { dialer, acceptor, options, own_key: None })
     }
 
@@ -147,8 +147,8 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
         tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
         config.tls_mode = TlsMode::Required;
         config.plaintext = false;
-        // Recompute the tokens that are accepted beside the current one: once TLS is required, those below a minimum length are left out.
-        security.dialer.older_tokens = older_tokens(config);
+        // Once TLS is required, a short previous token no longer counts.
+        security.dialer.previous_token = previous_token(config);
     }
     is_stale
 }

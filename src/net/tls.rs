@@ -77,7 +77,6 @@ use crate::util::shortage::if_usable;
 
 pub(crate) use accept::{Acceptor, ServerStream, written};
 pub(crate) use connect::Connector;
-pub(crate) use files::read_up_to;
 pub(crate) use identity::{ClientCertificate, NodeIdentity, Subject, Trust};
 pub(crate) use node::{NodeKey, NodeTls, certificate_pem, create_authority, derived_id, is_derived, issue};
 use settings::Settings;

@@ -3,8 +3,6 @@
 //! A reset is an ordinary change of the password, which the member proposes in its own name. So a reset requires control of a member's
 //! settings, and authentication stays enabled throughout.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,11 +16,12 @@ use crate::state::auth::Caller;
 use crate::state::auth::password::PASSWORD_BYTES_MAX;
 use crate::state::auth::store::ROOT;
 use crate::telemetry::status::NodeWarning;
+use crate::util::small_file::read_text;
 
 /// How often the users and the password's file are checked for a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How much of a password file is read. A longer file is refused, since it exceeds the length of a password.
+/// Maximum size of a password file, well above the length of a password.
 const FILE_BYTES_MAX: u64 = 1024;
 
 /// The root password, if one is set. The file takes precedence.
@@ -32,14 +31,12 @@ const FILE_BYTES_MAX: u64 = 1024;
 pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
     let (password, source) = match (&options.root_password_file, &options.root_password) {
         (Some(path), _) => {
-            let mut text = String::new();
-            let outcome = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
             // The user may have put the password itself into this setting. So the error shows the value only if it looks like a path: it
             // exists, is absolute, or lies in an existing directory.
             let is_path = path.exists() || path.is_absolute() || path.parent().is_some_and(Path::exists);
             let shown = if is_path { path.as_path() } else { Path::new("the file") };
-            outcome.map_err(|err| Error::io("read", shown, err).of_setting("root-password-file"))?;
-            let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+            let text = read_text(path, FILE_BYTES_MAX).map_err(|err| Error::io("read", shown, err).of_setting("root-password-file"))?;
+            let password = text.trim_end_matches(['\r', '\n']);
             (password.to_owned(), format!("the password in root-password-file {}", path.display()))
         }
         (None, Some(Password(password))) => (password.trim_end_matches(['\r', '\n']).to_owned(), "root-password".into()),

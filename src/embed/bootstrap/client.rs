@@ -60,8 +60,8 @@ pub(crate) fn check_release<'a>(who: &NodeInfo, report: Option<&'a Report>) -> R
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub token: Token,
-    /// The tokens that other nodes may still have, during a rotation or an upgrade.
-    pub older_tokens: Vec<Token>,
+    /// The token that other nodes may still have, during a rotation.
+    pub previous_token: Option<Token>,
     /// Opens the connections. `connector.tls` is set for either kind of TLS: with certificate files, or with the cluster's own CA.
     pub connector: ChannelConnector,
     /// This node's key and trust settings. Set only if the cluster has its own CA.
@@ -73,7 +73,7 @@ impl Dialer {
     pub fn client(&self, url: String) -> NodeClient {
         let seen = Arc::default();
         let channel = self.channel(&seen);
-        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, older_token: None }
+        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, uses_previous_token: false }
     }
 
     /// A channel that is not connected yet. With the cluster's own CA, it accepts any node's certificate, and stores that node in `seen`.
@@ -97,9 +97,9 @@ impl Dialer {
         self.tls.as_ref().map_or_else(Bytes::new, |tls| Bytes::copy_from_slice(tls.key().public()))
     }
 
-    /// The token for verifying a request and sealing its response: the older token that has sealed the request, or else the current one.
+    /// The token for verifying a request and sealing its response: the previous token if that has sealed the request, or else the current one.
     pub fn token_of(&self, request: &Envelope) -> &Token {
-        self.older_tokens.iter().find(|older| older.verify(Kind::Request, request).is_ok()).unwrap_or(&self.token)
+        self.previous_token.as_ref().filter(|previous| previous.verify(Kind::Request, request).is_ok()).unwrap_or(&self.token)
     }
 }
 
@@ -121,8 +121,8 @@ pub(crate) struct NodeClient {
     seen: Arc<Mutex<Option<NodeIdentity>>>,
     /// Whether the current connection uses TLS with the cluster's own CA, so that `seen` applies to it.
     is_identified: bool,
-    /// The index of the older token that seals the requests; `None` while the current token seals them.
-    older_token: Option<usize>,
+    /// Whether the previous token seals the requests, instead of the current one.
+    uses_previous_token: bool,
 }
 
 impl NodeClient {
@@ -160,26 +160,21 @@ impl NodeClient {
         Box::pin(async move {
             let extension = Extension { key: self.dialer.key(), ..extension };
 
-            // Try each token once, beginning with the one that was used last. The order is cyclic: the current token, then the older ones.
-            // The last attempt is the call after the loop.
-            let older_tokens = self.dialer.older_tokens.len();
-            for _ in 0..older_tokens {
-                match self.call(limit, to, request, &extension).await {
-                    Err(status) if status.code() == Code::Unauthenticated => {
-                        let next = self.older_token.map_or(0, |index| index + 1);
-                        self.older_token = if next < older_tokens { Some(next) } else { None };
-                    }
-                    reply => return reply,
+            // Begin with the token that was used last.
+            match self.call(limit, to, request, &extension).await {
+                Err(status) if status.code() == Code::Unauthenticated && self.dialer.previous_token.is_some() => {
+                    self.uses_previous_token = !self.uses_previous_token;
+                    self.call(limit, to, request, &extension).await
                 }
+                reply => reply,
             }
-            self.call(limit, to, request, &extension).await
         })
     }
 
     async fn call(&mut self, limit: Duration, to: Option<NodeId>, request: &NodeRequest, extension: &Extension) -> Result<Reply, Status> {
         self.connect().await?;
 
-        let token = self.older_token.and_then(|index| self.dialer.older_tokens.get(index)).unwrap_or(&self.dialer.token);
+        let token = self.dialer.previous_token.as_ref().filter(|_| self.uses_previous_token).unwrap_or(&self.dialer.token);
         let envelope = wire::request(token, to, request, extension);
         let asked = wall_clock_ms();
         let response = self.channel.unary(BOOTSTRAP_CALL, tonic::Request::new(envelope.clone()), MESSAGE_BYTES_MAX, limit);

@@ -11,8 +11,6 @@ use tonic::Status;
 
 use crate::proto::bootstrap::Envelope;
 
-mod compat;
-
 /// A token is weak if it has fewer distinct pairs of adjacent bytes than this. Even 24 random hexadecimal digits have about 18.
 const DISTINCT_PAIRS_MIN: usize = 10;
 
@@ -20,14 +18,12 @@ const DISTINCT_PAIRS_MIN: usize = 10;
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Token {
     secret: Vec<u8>,
-    /// The secret that earlier releases read from the same setting, if it differs from `secret`; otherwise empty. See [`compat`].
-    former: Vec<u8>,
 }
 
 impl Token {
     /// Creates a token; an empty secret means no token.
     pub fn new(secret: impl Into<Vec<u8>>) -> Token {
-        Token { secret: secret.into(), former: Vec::new() }
+        Token { secret: secret.into() }
     }
 
     /// Whether a token is set.

@@ -1,14 +1,12 @@
 //! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
 //!
 //! A byte order mark, whitespace and quotes around a value are [removed](unquoted), and YAML's conversions do not apply: `01` stays `01`.
-//! Earlier releases kept those characters, and applied the conversions. The value as they read it is its *former reading*, and [`Former`]
-//! says where that reading still applies.
+//! [`Reading`] has the exceptions.
 
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::compat::Former;
 use super::host::{self, host_and_port, port, split_scheme};
 use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
 use crate::client::Secret;
@@ -17,6 +15,7 @@ use crate::config::{BackupConfig, Url, parse_duration, parse_endpoint, without_u
 use crate::embed::bootstrap::token::Token;
 use crate::embed::bootstrap::wire::is_name;
 use crate::error::{Error, Result};
+use crate::util::small_file::read_text;
 
 /// The variable that names the file.
 const CONFIG_FILE: &str = "KV_CONFIG_FILE";
@@ -30,9 +29,6 @@ const ETCD_PORT: u16 = 2379;
 /// Maximum size of a token file. A larger file is rejected, because it is probably the wrong file.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
-/// The byte order mark of the files that Windows PowerShell writes.
-const UTF_16_MARK: [u8; 2] = [0xff, 0xfe];
-
 /// The shortest certificate lifetime that a file or the environment may set. A node must have time for several attempts to renew.
 const CERT_LIFETIME_MIN: Duration = Duration::from_secs(60);
 
@@ -45,22 +41,32 @@ struct Setting {
     alias: Option<&'static str>,
     /// Parses a value, and stores it in the configuration.
     read: fn(&mut EmbedConfig, &str) -> Read<()>,
-    /// The rule for when a value's former reading applies.
-    former: Former,
+    reading: Reading,
+}
+
+/// What happens to the whitespace and quotes around a value.
+#[derive(Clone, Copy)]
+enum Reading {
+    Unquoted,
+    Verbatim,
+    /// They stay if the path exists with them: a directory that 0.1.2 created may have a name that ends in a carriage return.
+    DataPath,
+    /// They stay, because stored keys begin with them.
+    KeyPrefix,
 }
 
 impl Setting {
-    const fn with_former(self, former: Former) -> Setting {
-        Setting { former, ..self }
+    const fn read_as(self, reading: Reading) -> Setting {
+        Setting { reading, ..self }
     }
 }
 
 const fn setting(name: &'static str, read: fn(&mut EmbedConfig, &str) -> Read<()>) -> Setting {
-    Setting { name, alias: None, read, former: Former::Ignored }
+    Setting { name, alias: None, read, reading: Reading::Unquoted }
 }
 
 const fn alias(name: &'static str, alias: &'static str, read: fn(&mut EmbedConfig, &str) -> Read<()>) -> Setting {
-    Setting { name, alias: Some(alias), read, former: Former::Ignored }
+    Setting { name, alias: Some(alias), read, reading: Reading::Unquoted }
 }
 
 /// Settings whose value is never shown.
@@ -104,15 +110,12 @@ const SETTINGS: &[Setting] = &[
     setting("KV_CLIENT_PORT", |config, text| put(&mut config.client_port, port(text))),
     setting("KV_PEER_PORT", |config, text| put(&mut config.peer_port, port(text))),
     setting("HOSTNAME", |config, text| put(&mut config.hostname, Ok(text.into()))),
-    setting("KV_DATA_DIR", |config, text| put(&mut config.data_dir, Ok(text.into()))).with_former(Former::Path),
-    setting("KV_WAL_DIR", |config, text| put(&mut config.wal_dir, Ok(Some(text.into())))).with_former(Former::Path),
-    setting("KV_TOKEN", |config, text| put(&mut config.token, token(text.as_bytes())))
-        .with_former(Former::Token(|config| &mut config.token)),
-    setting("KV_TOKEN_FILE", |config, text| put(&mut config.token, token_file(Path::new(text)))).with_former(Former::Path),
-    setting("KV_PREVIOUS_TOKEN", |config, text| put(&mut config.previous_token, token(text.as_bytes())))
-        .with_former(Former::Token(|config| &mut config.previous_token)),
-    setting("KV_PREVIOUS_TOKEN_FILE", |config, text| put(&mut config.previous_token, token_file(Path::new(text))))
-        .with_former(Former::Path),
+    setting("KV_DATA_DIR", |config, text| put(&mut config.data_dir, Ok(text.into()))).read_as(Reading::DataPath),
+    setting("KV_WAL_DIR", |config, text| put(&mut config.wal_dir, Ok(Some(text.into())))).read_as(Reading::DataPath),
+    setting("KV_TOKEN", |config, text| put(&mut config.token, token(text))),
+    setting("KV_TOKEN_FILE", |config, text| put(&mut config.token, token_file(Path::new(text)))),
+    setting("KV_PREVIOUS_TOKEN", |config, text| put(&mut config.previous_token, token(text))),
+    setting("KV_PREVIOUS_TOKEN_FILE", |config, text| put(&mut config.previous_token, token_file(Path::new(text)))),
     setting("KV_TLS_MODE", |config, text| put(&mut config.tls_mode, match keyword(text).as_str() {
         "auto" => Ok(TlsMode::Auto),
         "prepare" => Ok(TlsMode::Prepare),
@@ -126,22 +129,19 @@ const SETTINGS: &[Setting] = &[
     setting("KV_START_TIMEOUT", |config, text| put(&mut config.start_timeout, parse_duration(text))),
     alias("KV_PROMOTE_TIMEOUT", "KV_ENLIST_TIMEOUT", |config, text| put(&mut config.promote_timeout, parse_duration(text))),
     setting("KV_REPLACE_AFTER", |config, text| put(&mut config.replace_after, replace_after(text))),
-    setting("KV_TLS_CA", |config, text| put(&mut config.tls.ca, Ok(Some(text.into())))).with_former(Former::Path),
-    setting("KV_TLS_CERT", |config, text| put(&mut config.tls.cert, Ok(Some(text.into())))).with_former(Former::Path),
-    setting("KV_TLS_KEY", |config, text| put(&mut config.tls.key, Ok(Some(text.into())))).with_former(Former::Path),
-    setting("KV_PEER_TLS_CA", |config, text| put(&mut config.peer_tls.ca, Ok(Some(text.into())))).with_former(Former::Path),
-    setting("KV_PEER_TLS_CERT", |config, text| put(&mut config.peer_tls.cert, Ok(Some(text.into())))).with_former(Former::Path),
-    setting("KV_PEER_TLS_KEY", |config, text| put(&mut config.peer_tls.key, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_TLS_CA", |config, text| put(&mut config.tls.ca, Ok(Some(text.into())))),
+    setting("KV_TLS_CERT", |config, text| put(&mut config.tls.cert, Ok(Some(text.into())))),
+    setting("KV_TLS_KEY", |config, text| put(&mut config.tls.key, Ok(Some(text.into())))),
+    setting("KV_PEER_TLS_CA", |config, text| put(&mut config.peer_tls.ca, Ok(Some(text.into())))),
+    setting("KV_PEER_TLS_CERT", |config, text| put(&mut config.peer_tls.cert, Ok(Some(text.into())))),
+    setting("KV_PEER_TLS_KEY", |config, text| put(&mut config.peer_tls.key, Ok(Some(text.into())))),
     setting("KV_PLAINTEXT", |config, text| put(&mut config.plaintext, switch(text))),
-    alias("TLS_ETCD_CA", "ETCD_TLS_CLIENT_CA", |config, text| put(&mut config.etcd_tls.ca, Ok(Some(text.into()))))
-        .with_former(Former::Path),
-    alias("TLS_ETCD_CLIENT_CERT", "ETCD_TLS_CLIENT_CERT", |config, text| put(&mut config.etcd_tls.cert, Ok(Some(text.into()))))
-        .with_former(Former::Path),
-    alias("TLS_ETCD_CLIENT_KEY", "ETCD_TLS_CLIENT_KEY", |config, text| put(&mut config.etcd_tls.key, Ok(Some(text.into()))))
-        .with_former(Former::Path),
-    setting("ETCD_USERNAME", |config, text| put(&mut config.username, Ok(text.into()))).with_former(Former::Verbatim),
-    setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))).with_former(Former::Verbatim),
-    setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))).with_former(Former::Kept),
+    alias("TLS_ETCD_CA", "ETCD_TLS_CLIENT_CA", |config, text| put(&mut config.etcd_tls.ca, Ok(Some(text.into())))),
+    alias("TLS_ETCD_CLIENT_CERT", "ETCD_TLS_CLIENT_CERT", |config, text| put(&mut config.etcd_tls.cert, Ok(Some(text.into())))),
+    alias("TLS_ETCD_CLIENT_KEY", "ETCD_TLS_CLIENT_KEY", |config, text| put(&mut config.etcd_tls.key, Ok(Some(text.into())))),
+    setting("ETCD_USERNAME", |config, text| put(&mut config.username, Ok(text.into()))).read_as(Reading::Verbatim),
+    setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))).read_as(Reading::Verbatim),
+    setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))).read_as(Reading::KeyPrefix),
     setting("KV_MIRROR", |config, text| put(&mut config.mirror, Ok(mirror_prefixes(text)))),
     setting("KV_MIRROR_MAX_BYTES", |config, text| {
         put(&mut config.mirror_max_bytes, size(text))
@@ -156,7 +156,7 @@ const SETTINGS: &[Setting] = &[
     setting("KV_MEMORY_CEILING", |config, text| put(&mut config.server.memory_ceiling, size(text).map(|bytes: usize| (bytes > 0).then_some(bytes)))),
     setting("KV_MAX_CONNECTIONS", |config, text| put(&mut config.server.max_connections, unless_zero(text, "connections"))),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
-    setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))).with_former(Former::Path),
+    setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))).read_as(Reading::DataPath),
     setting("KV_BACKUP_SCHEDULE", |config, text| put(&mut backup(config).schedule, Ok(Some(text.into())))),
     setting("KV_BACKUP_KEEP", |config, text| {
         put(&mut backup(config).keep, text.parse().map_err(|_| "it must be a number of backups; 0 keeps all".into()))
@@ -239,7 +239,7 @@ impl EmbedConfig {
 
     /// Logs the settings that are ignored, risky, or not read as they were typed.
     pub(crate) fn log_warnings(&self) {
-        // `misread` has the warnings about former readings that apply, and `unknown` those about variables without effect.
+        // `misread` has the warnings about whitespace and quotes that were kept, and `unknown` those about variables without effect.
         for warning in self.misread.iter().map(|(_, warning)| warning).chain(&self.unknown) {
             tracing::warn!("{warning}");
         }
@@ -263,17 +263,14 @@ impl EmbedConfig {
 
         let mut config = self;
         if let Some((_, path)) = vars.iter().find(|(name, _)| name == CONFIG_FILE) {
-            // As with `Former::Path`: if a file exists under the name as typed, with its quotes or whitespace, use that file.
-            let path = if Path::new(path).exists() { path.as_str() } else { unquoted(path) };
-            config.read_file(Path::new(path))?;
+            config.read_file(Path::new(unquoted(path)))?;
         }
 
         // The variables are applied after the file, so that they override it.
         check_tokens(vars.iter().map(|(name, _)| name.as_str()))?;
         for (name, value) in &vars {
             if let Some(setting) = find(name) {
-                // YAML's conversions never applied to a variable, so earlier releases read it as it was typed.
-                config.set(setting, name, value, value)?;
+                config.set(setting, name, value)?;
             } else if !OTHER_VARIABLES.contains(&name.as_str()) {
                 config.unknown.extend(unknown::warning(name, value, names().chain(OTHER_VARIABLES)));
             }
@@ -298,9 +295,8 @@ impl EmbedConfig {
             return Err(Error::Config(crate::cli::CONFIG_FILE_IS_KEY.into()));
         }
 
-        let about = |why: &dyn std::fmt::Display| Error::Config(format!("{} cannot be used as configuration file: {why}", path.display()));
-        let bytes = crate::cli::read_config_file(path).map_err(|err| about(&err))?;
-        let text = String::from_utf8(bytes).map_err(|_| about(&"it is not UTF-8"))?;
+        let about = |why| Error::Config(format!("{} cannot be used as configuration file: {why}", path.display()));
+        let text = crate::cli::read_config_file(path).map_err(about)?;
         self.read_text(&text).map_err(|err| match err {
             Error::Config(why) => Error::Config(format!("{why} (in {})", path.display())),
             other => other,
@@ -326,9 +322,21 @@ impl EmbedConfig {
             if !seen.insert(setting.name) {
                 return Err(Error::Config(format!("{key} is set twice")));
             }
+            // Release 0.1.8 applied YAML's conversions to these settings, so data may exist under either value.
+            let may_have_data = match setting.reading {
+                Reading::KeyPrefix => true,
+                Reading::DataPath => Path::new(&converted).exists(),
+                Reading::Unquoted | Reading::Verbatim => false,
+            };
+            if typed != converted && may_have_data {
+                return Err(Error::Config(format!(
+                    "{key} is {typed}, which YAML reads as {converted}; put it in quotes: {typed:?}, or {converted:?} if release 0.1.8 has \
+                     stored data with this file"
+                )));
+            }
             if is_set(setting.name, &typed) {
                 given.push(setting.name);
-                self.set(setting, &key, &typed, &converted)?;
+                self.set(setting, &key, &typed)?;
             } else {
                 // The value is empty. That causes a warning only if it leaves backups unencrypted.
                 self.unknown.extend(unknown::protection_warning(setting.name, false));
@@ -337,32 +345,29 @@ impl EmbedConfig {
         check_tokens(given.into_iter())
     }
 
-    /// Applies one setting. `spelled` is its name and `typed` its value, as the operator wrote them. The argument `former` is the value as
-    /// earlier releases read it, and `setting.former` is the rule for when that reading applies.
-    fn set(&mut self, setting: &Setting, spelled: &str, typed: &str, former: &str) -> Result<()> {
-        // `meant` is this release's reading. `Former::warning` decides between the two readings: it returns a warning exactly if the former
-        // one has to be used. A `Verbatim` setting keeps its quotes and whitespace.
-        let meant = if matches!(setting.former, Former::Verbatim) { typed } else { unquoted(typed) };
-        let warning = setting.former.warning(spelled, former, meant);
-        let value = if warning.is_some() { former } else { meant };
+    /// Applies one setting. `spelled` is its name and `typed` its value, as the operator wrote them.
+    fn set(&mut self, setting: &Setting, spelled: &str, typed: &str) -> Result<()> {
+        let meant = unquoted(typed);
+        let (value, remedy) = match setting.reading {
+            Reading::DataPath if Path::new(typed).exists() => (typed, Some("stop the node, and rename the file")),
+            Reading::KeyPrefix => (typed, Some("keys are stored with that prefix; to change it, copy them to the new one")),
+            Reading::Verbatim => (typed, None),
+            Reading::Unquoted | Reading::DataPath => (meant, None),
+        };
         // A variable overrides the file's value, and so also the warning about that value.
         self.misread.retain(|(name, _)| *name != setting.name);
-        self.misread.extend(warning.map(|warning| (setting.name, warning)));
+        if let Some(remedy) = remedy.filter(|_| typed != meant) {
+            self.misread.push((setting.name, format!("{spelled} is read as {typed:?}, not as {meant:?}: {remedy}")));
+        }
 
-        // If the value is invalid, try the former reading: a number such as `1e9` is valid only after YAML's conversion.
-        let read = (setting.read)(self, value).or_else(|hint| if former == typed { Err(hint) } else { (setting.read)(self, former) });
-        read.map_err(|hint| {
+        (setting.read)(self, value).map_err(|hint| {
             // The value of a `_FILE` setting is hidden too, because an operator may have put the secret there by mistake.
             let is_secret = SECRETS.contains(&setting.name.trim_end_matches("_FILE"));
             Error::Config(match is_secret {
                 true => format!("{spelled} cannot be used; {hint}"),
                 false => format!("{spelled} is {:?}; {hint}", without_user(value)),
             })
-        })?;
-
-        // If the setting is a token, also accept its former reading from other nodes.
-        setting.former.record_token(self, former);
-        Ok(())
+        })
     }
 }
 
@@ -408,33 +413,10 @@ fn check_tokens<'a>(given: impl Iterator<Item = &'a str>) -> Result<()> {
 }
 
 fn token_file(path: &Path) -> Read<Token> {
-    use std::io::Read as _;
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(|err| format!("it cannot be opened: {err}"))?;
-    file.take(TOKEN_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|err| format!("it cannot be read: {err}"))?;
-    if bytes.len() as u64 > TOKEN_BYTES_MAX {
-        return Err(format!("it is larger than {TOKEN_BYTES_MAX} bytes"));
-    }
-
-    let text = match bytes.strip_prefix(&UTF_16_MARK) {
-        Some(encoded) => {
-            let units: Vec<u16> = encoded.as_chunks().0.iter().map(|unit| u16::from_le_bytes(*unit)).collect();
-            String::from_utf16(&units).ok()
-        }
-        None => String::from_utf8(bytes.clone()).ok(),
-    };
-
-    // A file that is not text is a binary secret.
-    let secret = text.as_deref().map_or(&bytes[..], |text| unquoted(text).as_bytes());
-    let mut token = token(secret)?;
-    // Nodes of earlier releases use the undecoded bytes as their secret, so that is accepted too.
-    token.set_former(bytes.trim_ascii());
-    Ok(token)
+    token(unquoted(&read_text(path, TOKEN_BYTES_MAX).map_err(|err| err.to_string())?))
 }
 
-/// Trims surrounding whitespace, because editors end a file with a newline, and a file and a variable must yield the same secret.
-fn token(bytes: &[u8]) -> Read<Token> {
-    let secret = bytes.trim_ascii();
+fn token(secret: &str) -> Read<Token> {
     if secret.is_empty() { Err("it is blank".into()) } else { Ok(Token::new(secret)) }
 }
 

@@ -291,7 +291,7 @@ fn characters_around_a_value_are_ignored() {
 }
 
 #[test]
-fn data_stays_where_an_earlier_release_put_it() {
+fn data_stays_under_a_name_with_a_stray_character() {
     let dir = tempfile::tempdir().unwrap();
     let misread = format!("{}/data\r", dir.path().display());
     std::fs::create_dir(&misread).unwrap();
@@ -310,10 +310,13 @@ fn token_file_of_any_editor_gives_the_same_token() {
     for bytes in [&b"\xef\xbb\xbfhunter2\r\n"[..], b"\"hunter2\"\n", &utf_16] {
         std::fs::write(&path, bytes).unwrap();
         let config = from(&[("JOIN", "127.0.0.1"), ("KV_TOKEN_FILE", path.to_str().unwrap())]).unwrap();
-        let mut expected = Token::new("hunter2");
-        expected.set_former(bytes.trim_ascii());
-        assert_eq!(config.token, expected);
-        assert_eq!(tls::older_tokens(&config), [Token::new(bytes.trim_ascii())]);
+        assert_eq!(config.token, Token::new("hunter2"));
+    }
+
+    for bytes in [&b"h\xfcnter2\n"[..], &utf_16[2..]] {
+        std::fs::write(&path, bytes).unwrap();
+        let got = refused(&[("JOIN", "127.0.0.1"), ("KV_TOKEN_FILE", path.to_str().unwrap())]);
+        assert!(got.contains("KV_TOKEN_FILE cannot be used; it is not text in UTF-8"), "{got}");
     }
 }
 
@@ -330,13 +333,24 @@ fn file_values_are_not_converted() {
         assert_eq!(read(&format!("kv-zone: {zone}")).zone, zone);
     }
     assert_eq!(read("kv-mirror: [01, no, a/]").mirror, ["01", "no", "a/"]);
-    // These forms of a number or a boolean are accepted only in a file.
-    assert_eq!(read("kv-quota-bytes: 1e9").server.quota_backend_bytes, 1_000_000_000);
-    assert!(!read("kv-eligible: n").eligible);
     let digits = "73918264550192837465019283746501";
-    let mut expected = Token::new(digits);
-    expected.set_former(digits.parse::<f64>().unwrap().to_string().as_bytes());
-    assert_eq!(read(&format!("kv-token: {digits}")).token, expected);
+    assert_eq!(read(&format!("kv-token: {digits}")).token, Token::new(digits));
+    for (typed, namespace) in [("\"01\"", "01"), ("'no'", "no"), ("7", "7"), ("true", "true"), ("app/", "app/")] {
+        let config = read(&format!("etcd-namespace: {typed}"));
+        assert_eq!((config.namespace.as_str(), config.misread.len()), (namespace, 0));
+    }
+    assert_eq!(read("kv-data-dir: 0017").data_dir, PathBuf::from("0017"));
+}
+
+#[cfg(feature = "cli")]
+#[test]
+fn namespace_that_yaml_would_convert_needs_quotes() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (typed, converted) in [("01", "1"), ("1.10", "1.1"), ("no", "false")] {
+        std::fs::write(&file, format!("join: 127.0.0.1\netcd-namespace: {typed}\n")).unwrap();
+        let got = EmbedConfig::from_file(&file).unwrap_err().to_string();
+        assert!(got.contains(&format!("etcd-namespace is {typed}, which YAML reads as {converted}; put it in quotes")), "{got}");
+    }
 }
 
 /// Validation must happen before a cluster is bootstrapped with the settings.

@@ -1,5 +1,5 @@
-//! Checks the settings for certificates, plain text and users against each other; `security.rs` reads the files. Also derives the older
-//! tokens that a node accepts, and the TLS settings of its server's ports.
+//! Checks the settings for certificates, plain text and users against each other; `security.rs` reads the files. Also derives the previous
+//! token that a node accepts, and the TLS settings of its server's ports.
 //!
 //! Nodes take their certificates either from files, or from the cluster's *own CA*, which issues them to nodes that know the token.
 
@@ -154,16 +154,11 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     Ok(())
 }
 
-/// The tokens that are accepted beside the current one:
-/// - The previous token, during a rotation.
-/// - The `former` reading of the current and of the previous token. Earlier releases kept the quotes and whitespace around a setting, and
-///   so may have read another secret from the same text.
-///
-/// If the cluster requires TLS from its own CA, tokens below `TOKEN_BYTES_MIN` are left out, because none of its nodes can be using them.
-pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
+/// The token that is accepted beside the current one, during a rotation. If the cluster requires TLS from its own CA, a token below
+/// `TOKEN_BYTES_MIN` is left out, because none of its nodes can be using it.
+pub(in crate::embed) fn previous_token(config: &EmbedConfig) -> Option<Token> {
     let bytes_min = if config.uses_own_ca() && config.is_tls() { TOKEN_BYTES_MIN } else { 1 };
-    let tokens = [config.token.former(), config.previous_token.clone(), config.previous_token.former()];
-    tokens.into_iter().filter(|token| token.len() >= bytes_min).collect()
+    Some(config.previous_token.clone()).filter(|token| token.len() >= bytes_min)
 }
 
 /// The TLS settings of the client port and the peer port (the two *planes*) of the node's server. The node sets the files,

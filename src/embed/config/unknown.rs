@@ -1,9 +1,6 @@
 //! Warnings about variables that have no effect: unknown `KV_*` variables, and ignored settings for encryption, backups or a login. An
 //! unknown variable is not an error, because the host program may have variables of its own.
 
-/// Maximum length of a name for which a setting is suggested. All settings are much shorter.
-const NAME_BYTES_MAX: usize = 64;
-
 /// The warning for a variable that is not one of `settings`, if its name begins with `KV_` and Kubernetes has not set it. The value is left
 /// out, because it may be a secret.
 pub(super) fn warning<'a>(name: &str, value: &str, settings: impl Iterator<Item = &'a str>) -> Option<String> {
@@ -35,26 +32,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
     name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") || has_port_number || value.starts_with("tcp://")
 }
 
-/// The setting that an unknown name probably means. A setting that differs only by a typing error ranks first. Otherwise the setting that
-/// shares the most words with the name wins, and the edit distance breaks ties. `None` if the name is too long, or if no setting is that
-/// close: it must share the name's first word, or two other words.
+/// The setting that an unknown name probably means. Some settings lack the prefix `KV_`, so it does not count.
 pub(super) fn likely_intent<'a>(name: &str, settings: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    if name.len() > NAME_BYTES_MAX {
-        return None;
-    }
-
-    let typed = name.trim_start_matches("KV_").to_ascii_uppercase();
-    let candidates = settings.filter_map(|setting| {
-        let bare = setting.trim_start_matches("KV_");
-        let edits = strsim::osa_distance(&typed, bare);
-        let is_typo = edits <= 1 + typed.len() / 8;
-
-        // The first word names the subject, so it counts twice.
-        let shared = typed.split('_').enumerate().filter(|(_, word)| bare.split('_').any(|other| other == *word));
-        let weight: usize = shared.map(|(at, _)| if at == 0 { 2 } else { 1 }).sum();
-
-        let rank = (!is_typo, std::cmp::Reverse(if is_typo { 0 } else { weight }), edits);
-        (is_typo || weight >= 2).then_some((rank, setting))
-    });
-    candidates.min_by_key(|(rank, _)| *rank).map(|(_, setting)| setting)
+    crate::util::spelling::nearest(&name.to_ascii_uppercase(), settings, |name| name.trim_start_matches("KV_"))
 }

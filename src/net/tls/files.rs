@@ -13,10 +13,8 @@
 //! - Invalid files, such as a new certificate whose key has not been replaced yet, are not used. They are retried at each check, and the
 //!   error is logged once.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -137,19 +135,6 @@ impl<T> Drop for RunningCheck<T> {
     fn drop(&mut self) {
         lock(&self.0.state).running = false;
     }
-}
-
-/// Reads a whole file.
-///
-/// # Errors
-/// I/O errors; `FileTooLarge` if the file has more than `max` bytes.
-pub(crate) fn read_up_to(path: &Path, max: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(max + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > max {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than {max} bytes")));
-    }
-    Ok(bytes)
 }
 
 fn stamps(files: &[PathBuf]) -> Vec<Stamp> {

@@ -23,11 +23,12 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::certificate;
-use super::files::{FILE_BYTES_MAX, read_up_to};
+use super::files::FILE_BYTES_MAX;
 use crate::config::Url;
 use crate::error::{Error, Result};
 use crate::storage::files::{if_existing, sync_dir, write_whole};
 use crate::util::shortage::if_usable;
+use crate::util::small_file::read_up_to;
 use crate::util::unix_time;
 
 const CERT: &str = "cert.pem";

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DistinguishedName, ServerConfig, SupportedProtocolVer
 
 use super::certificate;
 use super::chain::TrustedCertificates;
-use super::files::{FILE_BYTES_MAX, read_up_to};
+use super::files::FILE_BYTES_MAX;
 use super::generated::KeyPairFiles;
 use super::key::CertificateKey;
 use super::revocation::RevokedSerials;
@@ -23,6 +23,7 @@ use crate::config::tls::{FileNames, cipher_suite, is_private_key};
 use crate::config::{Config, TlsFiles, TlsVersion, TransportSecurity};
 use crate::error::{Error, Result};
 use crate::telemetry::expiry::Expiry;
+use crate::util::small_file::read_up_to;
 
 /// Maximum size of a revocation list file, about 400,000 certificates; larger files are refused.
 const CRL_BYTES_MAX: u64 = 16 << 20;

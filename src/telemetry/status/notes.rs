@@ -81,7 +81,7 @@ pub(crate) enum NodeWarning {
     MemoryPressure(String),
     MirrorFailed(String),
     MirrorStale(String),
-    /// A setting still has the meaning that an earlier release gave it, instead of its current meaning.
+    /// A setting keeps the whitespace or quotes around its value, because data depends on them.
     SettingMisread(String),
     /// The cluster started empty, and its backup store has the backups of an earlier one.
     StrandedBackups(String),

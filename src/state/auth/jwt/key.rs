@@ -21,9 +21,10 @@ use ring::signature::{UnparsedPublicKey, VerificationAlgorithm};
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
 
 use crate::error::{Error, Result};
+use crate::net::tls::certificate;
 use crate::net::tls::key::{RsaKey, curve_key, sequence};
 use crate::net::tls::signature::{Algorithm, Hash, KeyKind, bits};
-use crate::net::tls::{certificate, read_up_to};
+use crate::util::small_file::read_up_to;
 
 /// Maximum size of a key file. It is many times the size of an RSA key.
 pub(super) const KEY_BYTES_MAX: u64 = 64 << 10;
