@@ -28,7 +28,7 @@ use tokio::io::DuplexStream;
 use tonic::{Code, Status};
 
 pub(crate) use crate::budget::connection_slots::CallerKind;
-use crate::error::{ApplyError, BEHIND, Error};
+use crate::error::{ApplyError, BEHIND, Error, Outage};
 use crate::member::Member;
 
 mod auth;
@@ -107,8 +107,7 @@ pub(crate) fn status(err: Error) -> Status {
         Error::Stopped => status(ApplyError::Stopped.into()),
         Error::Timeout => status(ApplyError::Timeout.into()),
         Error::Refused { code, message } => Status::new(Code::from_i32(code), message),
-        // This member has fallen behind the cluster, and sends its clients to other members.
-        err if err.is_behind() => Status::unavailable(BEHIND),
+        Error::Unavailable(Outage::Behind) => Status::unavailable(BEHIND),
         Error::Corrupt { .. } => Status::new(Code::DataLoss, err.to_string()),
         err if err.is_disk_full() => status(ApplyError::NoSpace.into()),
         err => Status::new(Code::Unavailable, err.to_string()),

@@ -17,9 +17,10 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-mod start_failure;
+mod causes;
 
-pub(crate) use start_failure::StartFailure;
+pub(crate) use causes::{BEHIND, READ_ONLY};
+pub use causes::{Missing, Outage};
 
 /// A result whose error defaults to the crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -66,6 +67,14 @@ pub enum Error {
         path: PathBuf,
     },
 
+    /// A member lacks data that it once had. It must not run, because it has forgotten its votes and acknowledgements.
+    DataMissing {
+        /// The part that is missing.
+        missing: Missing,
+        /// The evidence, and the remedy.
+        what: String,
+    },
+
     /// One of etcd's own errors.
     Apply(ApplyError),
 
@@ -98,8 +107,8 @@ pub enum Error {
     /// The request could not be completed in time; a write may or may not have happened.
     Timeout,
 
-    /// No member could be reached, so nothing was done. The text names each endpoint that was tried, with its error.
-    Unavailable(String),
+    /// No member could be reached, so nothing was done.
+    Unavailable(Outage),
 
     /// The request was sent, but the response was lost with the connection or the member: a write may have happened, or may yet happen.
     OutcomeUnknown(String),
@@ -160,7 +169,7 @@ impl fmt::Display for Error {
             Error::Locked { path } => write!(f, "{} is in use by another server", path.display()),
             Error::Apply(err) => fmt::Display::fmt(err, f),
             Error::Stopped => f.write_str("etcdserver: server stopped"),
-            Error::Failed(what) => f.write_str(what),
+            Error::Failed(what) | Error::DataMissing { what, .. } => f.write_str(what),
             Error::Removed => f.write_str("the member has been permanently removed from the cluster"),
             Error::Founding(why) => write!(f, "the node belongs to no cluster yet: {why}"),
             Error::CutOff(steps) => write!(f, "the shutdown timed out while waiting for {steps}"),
@@ -262,12 +271,6 @@ impl ErrorKind {
     }
 }
 
-/// The text of [`Error::behind`]. It is not etcd's `no leader`, on which etcd's Go client ends a watch instead of resuming it elsewhere.
-pub(crate) const BEHIND: &str = "this member has fallen behind the cluster; use another member";
-
-/// The start of the text of [`Error::read_only`]. A remote client recognizes it in the errors of a proxy.
-pub(crate) const READ_ONLY: &str = "the store is read-only";
-
 impl Error {
     /// The error's category, which tells the caller how to react.
     pub fn kind(&self) -> ErrorKind {
@@ -291,30 +294,13 @@ impl Error {
             | Error::Io { .. }
             | Error::Format { .. }
             | Error::Locked { .. }
+            | Error::DataMissing { .. }
             | Error::Failed(_)
             | Error::Founding(_)
             | Error::CutOff(_)
             | Error::InvalidRecord { .. }
             | Error::Refused { .. } => ErrorKind::Other,
         }
-    }
-
-    /// The error with which a member that has fallen behind sends its clients to other members.
-    pub(crate) fn behind() -> Self {
-        Error::Unavailable(BEHIND.into())
-    }
-
-    pub(crate) fn is_behind(&self) -> bool {
-        matches!(self, Error::Unavailable(text) if text == BEHIND)
-    }
-
-    /// The refusal of a node whose store is read-only.
-    pub(crate) fn read_only(reason: &str) -> Self {
-        Error::Unavailable(format!("{READ_ONLY}: {reason}"))
-    }
-
-    pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self, Error::Unavailable(text) if text.starts_with(READ_ONLY))
     }
 
     /// Whether an idempotent request may succeed if it is sent again.

@@ -163,7 +163,7 @@ pub mod reexports {
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
-pub use error::{ApplyError, Error, ErrorKind, Result};
+pub use error::{ApplyError, Error, ErrorKind, Missing, Outage, Result};
 #[cfg(feature = "cli")]
 pub use raft::log_dump;
 pub use server::Server;

@@ -23,7 +23,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tonic::Status;
 
 use crate::budget::memory::Account;
-use crate::error::{ApplyError, Error};
+use crate::error::{ApplyError, Error, Outage};
 use crate::member::Member;
 use crate::net::tls::ClientCertificate;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -121,7 +121,7 @@ impl Api {
                 biased;
                 () = stop.cancelled() => Error::Stopped,
                 () = leaderless => ApplyError::NoLeader.into(),
-                Some(()) = shed => Error::behind(),
+                Some(()) = shed => Error::Unavailable(Outage::Behind),
                 error = injected => error,
             }
         })

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::Mirror;
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 use crate::util::sync::lock;
 
 /// How long a serializable read waits for a server before the mirror answers it.
@@ -78,5 +78,5 @@ impl Gate {
 async fn refuse<T>(reason: String) -> Result<T> {
     // A caller that retries in a loop must not starve other tasks.
     tokio::task::yield_now().await;
-    Err(Error::read_only(&reason))
+    Err(Error::Unavailable(Outage::ReadOnly(reason)))
 }

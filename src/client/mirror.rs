@@ -35,7 +35,7 @@ use super::namespace::Namespace;
 use super::requests::copied;
 use super::runtime::Task;
 use super::{Client, prefix_end};
-use crate::error::{ApplyError, Error, ErrorKind, Result};
+use crate::error::{ApplyError, Error, ErrorKind, Outage, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::runtime::environment;
@@ -388,7 +388,7 @@ impl Mirror {
             MirrorSource::TooLarge => return Err(Error::MirrorTooLarge { limit: shared.bytes_max }),
             MirrorSource::Loading => {
                 let cause = shared.error().map_or_else(String::new, |err| format!(": {err}"));
-                return Err(Error::Unavailable(format!("the mirror has not fetched its keys yet{cause}")));
+                return Err(Error::Unavailable(format!("the mirror has not fetched its keys yet{cause}").into()));
             }
         };
         Ok(MirrorRead { value, revision, confirmed })
@@ -573,7 +573,7 @@ impl Shared {
             return Err(ApplyError::Corrupt.into());
         }
         if member.machine.is_halted() {
-            return Err(Error::behind());
+            return Err(Error::Unavailable(Outage::Behind));
         }
         match &self.client.backend {
             // The client of an embedded node fails only once the whole node stops. If just its member has stopped, that member stays

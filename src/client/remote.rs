@@ -54,7 +54,7 @@ use crate::api;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::config::Url;
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Error, Outage, Result};
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::response_op::Response as OpResponse;
@@ -335,7 +335,7 @@ impl RemoteBackend {
                         match err {
                             // The endpoint is a node that knows the store to be read-only or unreachable. It has already waited for the
                             // store, so do not retry.
-                            err if err.is_read_only() => return Err(err),
+                            err @ Error::Unavailable(Outage::ReadOnly(_)) => return Err(err),
                             // The attempt timed out: prefer the error from before the last pause.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),
                             err => err,
@@ -454,7 +454,7 @@ impl RemoteBackend {
     async fn authenticate(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
         tokio::select! {
             biased;
-            () = connection.silent.cancelled() => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.destination)))),
+            () = connection.silent.cancelled() => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.destination).into()))),
             outcome = self.identify_and_log_in(connection, left) => outcome,
         }
     }
@@ -472,9 +472,9 @@ impl RemoteBackend {
                 CallFailure::Final(err) | CallFailure::Unauthorized(err) => Err(err),
                 CallFailure::NotExecuted(err) | CallFailure::Unknown(err) if err.kind().nothing_was_done() => Ok(Err(err)),
                 // The outcome of the authentication is unknown, but the call itself was certainly not sent.
-                failure => Ok(Err(Error::Unavailable(format!("failed to authenticate: {}", failure.into_error())))),
+                failure => Ok(Err(Error::Unavailable(format!("failed to authenticate: {}", failure.into_error()).into()))),
             },
-            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: authentication timed out", connection.destination)))),
+            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: authentication timed out", connection.destination).into()))),
             Err(err) => Err(err),
         }
     }
@@ -584,7 +584,7 @@ impl RemoteBackend {
             request.metadata_mut().insert(BACKUP, AsciiMetadataValue::from_static("true"));
             maintenance(to).snapshot(request).await
         });
-        let interrupted = |status: Status| Error::Unavailable(format!("the backup was interrupted: {}", status.message()));
+        let interrupted = |status: Status| Error::Unavailable(format!("the backup was interrupted: {}", status.message()).into());
         Ok(by_path::until_trailers(backup.await?).map_ok(|chunk| chunk.blob).map_err(interrupted).fuse().boxed())
     }
 }

@@ -323,7 +323,7 @@ impl Client {
 fn before_any_write(err: Error) -> Error {
     match err {
         Error::Stopped | Error::Removed => err,
-        err if err.kind() == ErrorKind::OutcomeUnknown => Error::Unavailable(format!("a read of the transaction failed: {err}")),
+        err if err.kind() == ErrorKind::OutcomeUnknown => Error::Unavailable(format!("a read of the transaction failed: {err}").into()),
         err => err,
     }
 }

@@ -94,7 +94,8 @@ fn explain(error: Error) -> String {
         }
         Error::Apply(ApplyError::PermissionDenied) => format!("{error}; this command needs the role root"),
         Error::Apply(ApplyError::Compacted) => "a compaction has interrupted its scan; try again".into(),
-        Error::Unavailable(reason) | Error::OutcomeUnknown(reason) => reason,
+        Error::Unavailable(outage) => outage.to_string(),
+        Error::OutcomeUnknown(reason) => reason,
         error => error.to_string(),
     }
 }

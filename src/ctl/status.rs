@@ -35,7 +35,7 @@ impl ClusterStatus {
             }
         }
 
-        let combined = Combined::of(statuses).ok_or_else(|| Error::Unavailable(printable(&failures.join("; "))))?;
+        let combined = Combined::of(statuses).ok_or_else(|| Error::Unavailable(printable(&failures.join("; ")).into()))?;
         Ok(ClusterStatus { combined })
     }
 

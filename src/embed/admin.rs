@@ -322,7 +322,7 @@ impl Admin {
                 None if redundant_since.get_or_insert_with(Instant::now).elapsed() >= REDUNDANCY_HOLD => return Ok(()),
                 None => {}
                 Some(pending) if began.elapsed() >= timeout => {
-                    return Err(Error::Unavailable(format!("the cluster is not redundant after {timeout:?}: {pending}")));
+                    return Err(Error::Unavailable(format!("the cluster is not redundant after {timeout:?}: {pending}").into()));
                 }
                 Some(_) => redundant_since = None,
             }
@@ -404,7 +404,7 @@ impl Admin {
             };
             tried.push(format!("{url}: {failure}"));
         }
-        Err(Error::Unavailable(tried.join("; ")))
+        Err(Error::Unavailable(tried.join("; ").into()))
     }
 
     /// The peer URLs at which a search begins: first the DNS records of each name in `JOIN` that stands for several machines (a *pool*),

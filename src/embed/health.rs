@@ -371,7 +371,7 @@ impl Checks for Report {
 
             let now = self.availability.borrow();
             // A client has no data of its own: it is alive if it answers. It is ready if a write would have succeeded at the last probe.
-            if serializable || now.kv_write { Ok(()) } else { Err(Error::Unavailable(now.reason.clone())) }
+            if serializable || now.kv_write { Ok(()) } else { Err(Error::Unavailable(now.reason.clone().into())) }
         })
     }
 }

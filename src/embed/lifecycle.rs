@@ -56,7 +56,7 @@ use crate::config::StoreCache;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::local_server::Failure;
 use crate::embed::cluster::succession::Succession;
-use crate::error::{Error, Result, StartFailure};
+use crate::error::{Error, Missing, Result};
 use crate::net::tls::Tls;
 use crate::proxy::ProxyPorts;
 use crate::storage::files::vanished;
@@ -233,7 +233,8 @@ impl Supervisor<'_> {
                 Ok(RoleEnd::Changed | RoleEnd::Recovered | RoleEnd::Stopped) => return Ok(()),
                 // These are final, even for a supervised node.
                 Ok(RoleEnd::Failed(err))
-                | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. })) => break err,
+                | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. }))
+                | Err(err @ Error::DataMissing { missing: Missing::Everything | Missing::Log, .. }) => break err,
                 // Only a supervised node retries, and only once its start is complete. Until then the error is returned to the waiting
                 // host.
                 Err(err) if self.is_host_waiting() || !self.control.is_supervised => break err,
@@ -546,7 +547,7 @@ impl Supervisor<'_> {
         let control = self.control;
         let outputs = self.outputs;
         // The server's data was rolled back or lost, so starting the server again cannot help.
-        if failure.as_ref().and_then(StartFailure::of).is_some_and(StartFailure::is_outdated) {
+        if failure.as_ref().is_some_and(is_outdated) {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
             self.wait_for_departure(node).await;
@@ -593,8 +594,7 @@ impl Supervisor<'_> {
             tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
         }
         outputs.report.set(|facts| facts.server_failure = Some(err.to_string()));
-        let is_outdated = StartFailure::of(&err).is_some_and(StartFailure::is_outdated);
-        node.server.set_failure(if is_outdated { Failure::Outdated } else { Failure::Other });
+        node.server.set_failure(if is_outdated(&err) { Failure::Outdated } else { Failure::Other });
         parts.close_server(&self.config).await?;
         Ok(None)
     }
@@ -667,8 +667,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
-            // A `StartFailure` means that the member's data is missing or outdated, which is not a mistake in the configuration.
-            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && StartFailure::of(err).is_none(),
+            err => matches!(err, Error::Config(_) | Error::Locked { .. }),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
         // The node of an abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.
@@ -730,4 +729,9 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
             node.driver.evict().await
         }
     }
+}
+
+/// Whether a server lacks state that it once had, so that starting it again cannot help. A missing log disk may yet be mounted.
+fn is_outdated(err: &Error) -> bool {
+    matches!(err, Error::DataMissing { missing: Missing::Everything | Missing::LaterMembership, .. })
 }

@@ -5,7 +5,7 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 
 /// Counts the calls that need the leader, and the notices that have not expired.
 #[derive(Default)]
@@ -42,7 +42,7 @@ impl Admission {
 
     /// Fails while the member is leaving. The error makes clients retry on another member.
     pub fn check(&self) -> Result<()> {
-        if self.is_leaving() { Err(Error::behind()) } else { Ok(()) }
+        if self.is_leaving() { Err(Error::Unavailable(Outage::Behind)) } else { Ok(()) }
     }
 
     pub fn admit(&self) -> Result<AdmittedCall<'_>> {

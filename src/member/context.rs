@@ -29,7 +29,7 @@ use super::admission::Admission;
 use super::leadership::LeaderTracker;
 use super::node_controls::NodeControls;
 use crate::config::{AutoCompaction, Budget};
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Error, Outage, Result};
 use crate::proto::Divergence;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
@@ -359,7 +359,7 @@ impl MemberContext {
     /// Rejects reads if this member's state is corrupt, or if it is *halted*: unusable until it is replaced with that of a peer.
     pub fn check_not_quarantined(&self) -> Result<()> {
         if self.machine.is_halted() {
-            return Err(Error::behind());
+            return Err(Error::Unavailable(Outage::Behind));
         }
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
@@ -384,7 +384,7 @@ impl MemberContext {
     }
 
     pub fn check_not_shedding(&self) -> Result<()> {
-        if self.is_shedding.load(Ordering::Relaxed) { Err(Error::behind()) } else { Ok(()) }
+        if self.is_shedding.load(Ordering::Relaxed) { Err(Error::Unavailable(Outage::Behind)) } else { Ok(()) }
     }
 
     /// Rejects writes if this member's node is read-only or its cluster has diverged (`controls`), if its state is corrupt or halted, or if

@@ -7,7 +7,7 @@ use harness::until;
 use tokio::time::sleep;
 
 use super::*;
-use crate::error::ApplyError;
+use crate::error::{ApplyError, Outage};
 use crate::net::peer::DUPLICATE;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
@@ -255,7 +255,7 @@ async fn member_that_sheds_its_clients_refuses_grants_and_large_responses() {
     let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };
     let delete = follower.delete_range(Caller::host(), delete).map(Result::unwrap_err);
     for refusal in [grant.now_or_never(), delete.now_or_never()] {
-        assert_eq!(refusal.unwrap().to_string(), Error::behind().to_string());
+        assert_eq!(refusal.unwrap().to_string(), Error::Unavailable(Outage::Behind).to_string());
     }
 }
 

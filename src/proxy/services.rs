@@ -34,7 +34,7 @@ use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREA
 use crate::budget::memory::Ticket;
 use crate::client::{Client, read_within, write_within};
 use crate::config::Config;
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Error, Outage, Result};
 use crate::net::channel::STREAM_WINDOW;
 use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
@@ -314,8 +314,8 @@ impl Proxy {
         client.range(RangeRequest { serializable, ..request }).await.map_err(|err| match err {
             // The node has refused the read at once, because its probes find no quorum. Change the code: after `Unavailable`, etcd's Go
             // client would retry the read for seconds, instead of showing the error.
-            Error::Unavailable(ref message) if err.is_read_only() => {
-                Error::Refused { code: Code::FailedPrecondition as i32, message: message.clone() }
+            Error::Unavailable(outage @ Outage::ReadOnly(_)) => {
+                Error::Refused { code: Code::FailedPrecondition as i32, message: outage.to_string() }
             }
             err => err,
         })

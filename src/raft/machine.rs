@@ -21,7 +21,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::Notify;
 
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Error, Outage, Result};
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 use crate::proto::internal;
 use crate::runtime::threads::JobThread;
@@ -306,7 +306,7 @@ impl StateMachine {
     /// `Unavailable` if the state is halted.
     pub fn begin_snapshot(&self) -> Result<SnapshotStart> {
         if self.is_halted() {
-            return Err(Error::behind());
+            return Err(Error::Unavailable(Outage::Behind));
         }
         let store = self.store();
         // Two pins keep compactions from removing the snapshot's data: `floor` at the oldest revision, and `pin` at the newest (`0`).
@@ -322,7 +322,7 @@ impl StateMachine {
         // `hold` takes the lock that keeps the state from being replaced. Check first, because the repair of a halted state may keep that
         // lock for minutes.
         if self.is_halted() {
-            return Err(Error::behind());
+            return Err(Error::Unavailable(Outage::Behind));
         }
         let _held = self.hold().await;
         // A snapshot copies all leases, which takes too long for this thread if there are many.

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::config::{Config, Url};
-use crate::error::{Error, Result, StartFailure};
+use crate::error::{Error, Missing, Result};
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
@@ -208,7 +208,7 @@ pub(super) async fn join_promoted(
 
         if given_up() {
             let why = failures.join("; ");
-            return Err(Error::Unavailable(format!("this promoted node failed to reach any member of its cluster: {why}")));
+            return Err(Error::Unavailable(format!("this promoted node failed to reach any member of its cluster: {why}").into()));
         }
         if logged.is_none_or(|logged| logged.elapsed() >= JOIN_LOG_INTERVAL) {
             tracing::warn!(tried = failures.join("; "), "this promoted node failed to reach any member of its cluster; trying again");
@@ -305,21 +305,18 @@ fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Re
     Ok(Identity { cluster_id: reply.cluster_id, member_id: member.id, name: config.name.clone(), joined: true, incarnation: 0 })
 }
 
-/// The error for a member that has run before and lost its data. It must not run again, because it has forgotten its votes and
-/// acknowledgements.
+/// The error for a member that has run before and lost its data.
 fn bootstrapped(id: u64) -> Error {
-    Error::Config(format!(
-        "member {id:x} {}, but its data directory is empty: mount its disk, or remove the member and add it again",
-        StartFailure::Bootstrapped
-    ))
+    let remedy = "mount its disk, or remove the member and add it again";
+    let what = format!("member {id:x} has already been bootstrapped, but its data directory is empty: {remedy}");
+    Error::DataMissing { missing: Missing::Everything, what }
 }
 
 /// The error for a removed member that starts empty, with the settings of its first start.
 fn removed(id: u64) -> Error {
-    Error::Config(format!(
-        "member {id:x} {}, and was removed since: once it is added again, start it with --initial-cluster-state=existing",
-        StartFailure::Bootstrapped
-    ))
+    let remedy = "once it is added again, start it with --initial-cluster-state=existing";
+    let what = format!("member {id:x} has already been bootstrapped, and was removed since: {remedy}");
+    Error::DataMissing { missing: Missing::Everything, what }
 }
 
 /// The identity of an initial member with an empty directory. This member may have run before and lost its data, so it checks with the

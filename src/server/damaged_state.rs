@@ -220,7 +220,7 @@ async fn fetch(
 
         // Check for cancellation after an attempt, so that the error can include the reasons why the attempt failed.
         if given_up() {
-            return Err(Error::Unavailable(format!("failed to fetch the state from any member: {}", failures.join("; "))));
+            return Err(Error::Unavailable(format!("failed to fetch the state from any member: {}", failures.join("; ")).into()));
         }
         tokio::time::sleep(RETRY).await;
     }

@@ -69,7 +69,7 @@ pub(super) fn without_code(err: Error, lost: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::{ApplyError, BEHIND};
+    use crate::error::{ApplyError, BEHIND, Outage};
 
     #[test]
     fn errors_keep_text_but_lose_code() {
@@ -81,6 +81,6 @@ mod tests {
         assert_eq!(converted(Error::Timeout), (Code::Unknown, "etcdserver: request timed out".into()));
         assert_eq!(converted(Error::SessionLost), (Code::Unknown, SESSION_EXPIRED.into()));
         assert_eq!(converted(Error::Stopped), (Code::Unavailable, "etcdserver: server stopped".into()));
-        assert_eq!(converted(Error::behind()), (Code::Unavailable, BEHIND.into()));
+        assert_eq!(converted(Error::Unavailable(Outage::Behind)), (Code::Unavailable, BEHIND.into()));
     }
 }

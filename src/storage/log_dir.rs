@@ -27,7 +27,7 @@ use super::files::{
     DirLock, if_existing, list_with_prefix, lock_dir_itself, move_into, read_existing, resolved, scrub_whole, sync_dir, write_whole,
 };
 use super::wal::{GUARD_NAME, OWNER_NAME, is_segment_name};
-use crate::error::{Error, Result, StartFailure};
+use crate::error::{Error, Missing, Result};
 use crate::util::shortage::if_usable;
 
 /// The default log directory, and the file that points to a different log directory. Both are in the `member` directory.
@@ -75,13 +75,14 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
         (false, Some((at, advice)), _) => format!(
             "this member's log is in {at}, not in {shown}: move it (mkdir -p '{shown}' && mv -n '{at}'/* '{shown}' && sync), or {advice}"
         ),
-        (false, None, Some(last)) => format!(
-            "there is no log in {shown}; {} {}: mount that disk, or set --wal-dir to where the log is \
-             now. If it is lost, `quorate inspect` shows what remains",
-            // This prints "at its last start this member had it in".
-            StartFailure::LogGone,
-            last.display()
-        ),
+        (false, None, Some(last)) => {
+            let what = format!(
+                "there is no log in {shown}; at its last start this member had it in {}: mount that disk, or set --wal-dir to where the \
+                 log is now. If it is lost, `quorate inspect` shows what remains",
+                last.display()
+            );
+            return Err(Error::DataMissing { missing: Missing::Log, what });
+        }
     };
     Err(Error::Config(what))
 }

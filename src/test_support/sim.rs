@@ -58,7 +58,7 @@ use crate::api::peer::StandaloneHandler;
 use crate::api::{Api, Info};
 use crate::client::Client;
 use crate::config::{ClusterState, Config, ETCD_VERSION};
-use crate::error::{Error, Result};
+use crate::error::{Error, Missing, Result};
 use crate::member::{Health, Member};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::transport::set_simulated_network;
@@ -426,7 +426,7 @@ impl Cluster {
                 }
                 Err(err) => err,
             };
-            let should_retry = matches!(err, Error::Config(_));
+            let should_retry = matches!(err, Error::Config(_) | Error::DataMissing { missing: Missing::Everything | Missing::Log, .. });
             match err {
                 Error::Removed => {
                     cluster.note(&format!("member {member} was removed, and stops"));
@@ -435,7 +435,7 @@ impl Cluster {
                     }
                 }
                 // No other member has responded to this member yet.
-                Error::Config(_) => cluster.note(&format!("member {member} cannot start yet")),
+                _ if should_retry => cluster.note(&format!("member {member} cannot start yet")),
                 err => cluster.record_failure(format!("member {member} has stopped by itself: {err}")),
             }
             cluster.end(member, End::Killed);

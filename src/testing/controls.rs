@@ -424,7 +424,7 @@ impl Controls {
                 continue;
             }
             if began.elapsed() > TIMEOUT {
-                return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}")));
+                return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}").into()));
             }
             pause().await;
         }

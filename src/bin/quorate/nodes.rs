@@ -67,7 +67,7 @@ async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<
     };
     let message = match error {
         // A wait that times out fails with `Unavailable`, whose usual text would claim that no member can be reached. Show only its reason.
-        Error::Unavailable(pending) if is_wait => pending,
+        Error::Unavailable(pending) if is_wait => pending.to_string(),
         error => error.to_string(),
     };
     Err(match lost_quorum(cluster).await {

@@ -20,7 +20,7 @@ use crate::client::remote::RemoteBackend;
 use crate::client::runtime::Timers;
 use crate::client::{Client, Destination, Epochs};
 use crate::config::Url;
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Error, Outage, Result};
 use crate::util::sync::{read, write};
 
 /// Chooses the destination of a client's calls.
@@ -197,7 +197,7 @@ impl Router {
             Error::Stopped => self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints()),
             Error::Apply(ApplyError::NotSupportedForLearner) => route.remote.has_endpoints(),
             // A member that has fallen behind uses this error to send its clients to other members.
-            err => err.is_behind() && route.remote.has_endpoints(),
+            err => matches!(err, Error::Unavailable(Outage::Behind)) && route.remote.has_endpoints(),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::client::events::{WatchMessage, confirm_creation, message_of};
 use crate::client::kept::Kept;
 use crate::client::list::{ListUpdate, Listing};
 use crate::client::requests::copied;
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::watch::Session;
@@ -92,7 +92,8 @@ impl Updates {
                 // temporary: a member that is behind catches up, and a stopped one is replaced by another source. If the whole node has
                 // stopped, the sleep fails.
                 Err(err)
-                    if err.is_behind() || (matches!(err, Error::Stopped) && matches!(self.mirror.backend(), ClientBackend::Routed(_))) =>
+                    if matches!(err, Error::Unavailable(Outage::Behind))
+                        || (matches!(err, Error::Stopped) && matches!(self.mirror.backend(), ClientBackend::Routed(_))) =>
                 {
                     self.followed = None;
                     self.mirror.shared.client.sleep(BEHIND_PAUSE).await?;

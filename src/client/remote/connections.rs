@@ -174,7 +174,7 @@ impl Connections {
     /// The error for when no endpoint accepted a connection in time.
     pub fn timeout_error(&self) -> Error {
         let urls: Vec<String> = self.endpoints().iter().map(Url::to_string).collect();
-        Error::Unavailable(format!("timed out connecting to {}", urls.join(", ")))
+        Error::Unavailable(format!("timed out connecting to {}", urls.join(", ")).into())
     }
 
     /// Stops using `connection`, if it is still the current one. Its destination counts as failed, so the next call tries the one after it.
@@ -214,7 +214,7 @@ impl Connections {
         let channel = {
             let _entered = timers.runtime().enter();
             let channel = self.connector.lazy(&destination.url, self.addresses.order_for(destination));
-            channel.map_err(|err| Error::Unavailable(format!("{destination}: {err}")))?
+            channel.map_err(|err| Error::Unavailable(format!("{destination}: {err}").into()))?
         };
         let connection = state.new_connection(destination.clone(), channel);
         state.spares.insert(destination.clone(), (connection.clone(), Instant::now()));
@@ -268,7 +268,7 @@ impl Connections {
                 }
             }
         }
-        Err(Error::Unavailable(if errors.is_empty() { NO_ENDPOINTS.into() } else { errors.join("; ") }))
+        Err(Error::Unavailable(if errors.is_empty() { NO_ENDPOINTS.into() } else { errors.join("; ").into() }))
     }
 
     /// Chooses the destination of the next connection: the preferred one, which then ceases to be preferred, or else the one after the last

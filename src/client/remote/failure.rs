@@ -5,7 +5,7 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::api::services::OTHER_CLUSTER;
 use crate::budget::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
-use crate::error::{ApplyError, BEHIND, Error, READ_ONLY};
+use crate::error::{ApplyError, BEHIND, Error, Outage, READ_ONLY};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {
@@ -52,7 +52,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if let Some(source) = std::error::Error::source(status) {
         let text = format!("{}: {source}", status.message());
         return if never_sent(source) {
-            CallFailure::NotExecuted(Error::Unavailable(text))
+            CallFailure::NotExecuted(Error::Unavailable(text.into()))
         } else {
             CallFailure::Unknown(Error::OutcomeUnknown(text))
         };
@@ -87,7 +87,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     }
     // The member has fallen behind its cluster, and sends its clients elsewhere.
     if status.code() == Code::Unavailable && text == BEHIND {
-        return CallFailure::NotExecuted(Error::behind());
+        return CallFailure::NotExecuted(Error::Unavailable(Outage::Behind));
     }
     // The member is short of memory, and has refused the request up front. `NOT_RECEIVED` is the same refusal, in the words that make
     // etcd's Go client retry a write.
@@ -97,9 +97,9 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     // The endpoint is a node that knows the store to be read-only. It rejects the request without forwarding it. Any text before
     // `READ_ONLY` is dropped.
     if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
-        && let Some(start) = text.find(READ_ONLY)
+        && let Some((_, reason)) = text.split_once(READ_ONLY)
     {
-        return CallFailure::NotExecuted(Error::Unavailable(text[start..].into()));
+        return CallFailure::NotExecuted(Error::Unavailable(Outage::ReadOnly(reason.into())));
     }
     // etcd has several timeout messages.
     if text.starts_with("etcdserver: request timed out") {

@@ -61,7 +61,7 @@ impl RemoteBackend {
         });
         match self.timers.timeout(Some(limit), check).await {
             Ok(checked) => Ok(checked),
-            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.destination)))),
+            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.destination).into()))),
             Err(err) => Err(err),
         }
     }
@@ -71,18 +71,18 @@ impl RemoteBackend {
             Ok(response) => self.check_cluster(connection, &response.into_inner().header),
             Err(CallFailure::NotExecuted(err)) => Err(err),
             Err(CallFailure::Final(err)) if is_foreign_refusal(&err) => {
-                Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.destination)))
+                Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.destination).into()))
             }
             // Only embedded nodes set an expected cluster, and an embedded cluster has no users. So a server that wants a login is a
             // stranger.
             Err(CallFailure::Unauthorized(Error::Apply(ApplyError::UserEmpty | ApplyError::InvalidAuthToken))) => {
-                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.destination)))
+                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.destination).into()))
             }
             // Any other refusal does not reveal a stranger, so the server counts as a member.
             Err(CallFailure::Final(_) | CallFailure::Unauthorized(_)) => Ok(()),
             // Only the outcome of this status request is unknown. The caller's own request was certainly not sent, so report `Unavailable`.
             Err(CallFailure::Unknown(err)) => {
-                Err(Error::Unavailable(format!("{}: failed to get its status: {err}", connection.destination)))
+                Err(Error::Unavailable(format!("{}: failed to get its status: {err}", connection.destination).into()))
             }
         }
     }
@@ -92,9 +92,9 @@ impl RemoteBackend {
     /// accepted.
     pub(super) fn check_cluster(&self, connection: &MemberConnection, header: &Option<ResponseHeader>) -> Result<()> {
         match (self.expected_cluster(), header) {
-            (Some(expected), Some(ResponseHeader { cluster_id, .. })) if ![0, expected].contains(cluster_id) => {
-                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {cluster_id:x} at {}, and not {expected:x}", connection.destination)))
-            }
+            (Some(expected), Some(ResponseHeader { cluster_id, .. })) if ![0, expected].contains(cluster_id) => Err(Error::Unavailable(
+                format!("{OTHER_CLUSTER}: {cluster_id:x} at {}, and not {expected:x}", connection.destination).into(),
+            )),
             _ => Ok(()),
         }
     }

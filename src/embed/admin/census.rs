@@ -132,7 +132,7 @@ impl Census {
         if self.answers.is_empty() {
             let unbound = self.unbound.iter().map(|url| format!("{url}: it belongs to no cluster"));
             let failures = self.failures.iter().map(|(url, failure)| format!("{url}: {failure}"));
-            return Err(Error::Unavailable(unbound.chain(failures).collect::<Vec<_>>().join("; ")));
+            return Err(Error::Unavailable(unbound.chain(failures).collect::<Vec<_>>().join("; ").into()));
         }
 
         let warnings = self.warnings();

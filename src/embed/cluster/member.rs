@@ -15,7 +15,7 @@ use crate::config::{ClusterState, Config, Url};
 use crate::embed::bootstrap::node_dir::NodeDir;
 use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, PromotionGrant};
 use crate::embed::config::EmbedConfig;
-use crate::error::{Error, Result, StartFailure};
+use crate::error::{Error, Missing, Result};
 use crate::member::MemberInfo;
 use crate::member::membership::outdated::OtherVotersAt;
 use crate::server::{IdScheme, Promotion};
@@ -106,6 +106,12 @@ pub(in crate::embed) fn server_config(
 ) -> Result<Config> {
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
+    let gone = |remedy| {
+        Err(Error::DataMissing {
+            missing: Missing::Everything,
+            what: format!("{}: its data is gone, and {remedy}", dir.server().display()),
+        })
+    };
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
     // A sole founder is a quorum by itself, so without data it would bootstrap again. If the cluster has grown since the first bootstrap,
     // that would create a second cluster. The founder must then not start without its data.
@@ -126,10 +132,10 @@ pub(in crate::embed) fn server_config(
             ));
         }
         (Ok(None), _) if has_run && others.is_empty() => {
-            return wrong(format!("{}, and it is the only server: put the data back, or restore a backup", StartFailure::DataGone));
+            return gone("it is the only server: put the data back, or restore a backup");
         }
         (Ok(None), _) if has_run || needs_data => {
-            return wrong(format!("{}, and the cluster has other servers: put the data back, or start them", StartFailure::DataGone));
+            return gone("the cluster has other servers: put the data back, or start them");
         }
         // A sole founder that must not start empty fails on unreadable data, just as on missing data.
         (Err(err), _) if needs_data => return Err(err),

@@ -363,7 +363,8 @@ impl NodeParts {
         abort: CancellationToken,
     ) -> Result<()> {
         let (member, origin) = self.server_settings(config)?;
-        let timed_out = |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout));
+        let timed_out =
+            |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout).into());
         if !self.wait_for_certificate(config, cancel).await {
             return Err(timed_out("the cluster's CA"));
         }
@@ -391,6 +392,7 @@ impl NodeParts {
         match launch(member, hooks, cancel, origin).await {
             Err(Error::Stopped) if cancel.is_cancelled() => Err(timed_out("its state")),
             Err(Error::Config(what)) => Err(Error::Config(what.replace("--wal-dir", "KV_WAL_DIR"))),
+            Err(Error::DataMissing { missing, what }) => Err(Error::DataMissing { missing, what: what.replace("--wal-dir", "KV_WAL_DIR") }),
             started => started.map(|server| self.set_server(config, server)),
         }
     }

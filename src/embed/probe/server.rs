@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::{Client, Destination};
-use crate::error::{ApplyError, Error, ErrorKind};
+use crate::error::{ApplyError, Error, ErrorKind, Outage};
 use crate::proto::etcdserverpb::{AlarmMember, Member, RangeRequest, StatusResponse};
 use crate::util::sync::lock;
 
@@ -203,7 +203,7 @@ impl ServerProbe {
 /// The text of an error, without the endpoint.
 fn describe(endpoint: &str, err: &Error) -> String {
     match err {
-        Error::Unavailable(why) | Error::OutcomeUnknown(why) => why.trim_start_matches(&format!("{endpoint}: ")).to_owned(),
+        Error::Unavailable(Outage::Other(why)) | Error::OutcomeUnknown(why) => why.trim_start_matches(&format!("{endpoint}: ")).to_owned(),
         err => err.to_string(),
     }
 }

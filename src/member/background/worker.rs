@@ -54,7 +54,7 @@ use tokio::sync::oneshot;
 
 use super::controller::{Debt, Observation, step_bytes};
 use super::{Control, Requests, WriterEvents};
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 use crate::runtime::environment::scaled;
 use crate::runtime::throttle::{IdleDetector, SHARE_MAX, throttled, yield_if_throttled};
 use crate::state::mvcc::Store;
@@ -255,7 +255,7 @@ impl Worker {
         // A halted store is unusable, and must not be written. Wait until a peer's store replaces it, and send the callers of `defragment`
         // to other members meanwhile.
         if self.events.is_halted() {
-            self.end_rewrite(&Err(Error::behind()));
+            self.end_rewrite(&Err(Error::Unavailable(Outage::Behind)));
             return (!stop).then_some(FULL_RETRY);
         }
 

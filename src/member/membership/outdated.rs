@@ -12,7 +12,7 @@
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::ClusterMembership;
-use crate::error::{Error, Result, StartFailure};
+use crate::error::{Error, Missing, Result};
 use crate::member::context::MemberContext;
 use crate::raft::voters::is_only_voter;
 use crate::raft::{Membership, Vote};
@@ -27,7 +27,7 @@ impl OtherVotersAt {
     /// the only voter, although the cluster had other voters at a later index.
     ///
     /// # Errors
-    /// `Failed` if the log is outdated.
+    /// `DataMissing` if the log is outdated.
     pub fn check(self, id: u64, index: u64, membership: &Membership) -> Result<()> {
         if self.0 <= index || !is_only_voter(membership, id) || has_planted_bug(Fault::OutdatedDataServed) {
             return Ok(());
@@ -38,17 +38,18 @@ impl OtherVotersAt {
 }
 
 fn outdated(id: u64) -> Error {
-    Error::Failed(format!(
-        "member {id:x} was the only server, but {}, which has other servers: the machine may have been rolled back. Start the \
-         other servers, and replace this one; if they are lost, restore a backup, or the output of `quorate inspect --save`",
-        StartFailure::OutdatedMembership
-    ))
+    let what = format!(
+        "member {id:x} was the only server, but its data is older than the cluster's membership, which has other servers: the machine may \
+         have been rolled back. Start the other servers, and replace this one; if they are lost, restore a backup, or the output of \
+         `quorate inspect --save`"
+    );
+    Error::DataMissing { missing: Missing::LaterMembership, what }
 }
 
 /// Checks the sender of an append, given its vote, and stops this member if that proves its data outdated.
 ///
 /// # Errors
-/// `Failed` if this member was stopped.
+/// `DataMissing` if this member was stopped.
 pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Result<()> {
     if !ctx.votes_alone() || has_planted_bug(Fault::OutdatedDataServed) {
         return Ok(());
