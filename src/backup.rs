@@ -97,8 +97,6 @@
 //!   far it lags behind the leader.
 //! - A restore loses all writes made after the backup, so systems that depend on those writes may be inconsistent with the restored data.
 
-#[cfg(fuzzing)]
-use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -125,6 +123,8 @@ mod ends;
 mod expectation;
 mod export;
 mod format;
+#[cfg(fuzzing)]
+pub(crate) mod fuzz;
 mod heads;
 mod heartbeat;
 #[cfg(feature = "object-store")]
@@ -157,7 +157,7 @@ mod takeover;
 mod tests;
 mod watch;
 
-pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
+pub use crate::config::backup::{BUMP_REVISION, BackupConfig, InspectOptions, RestoreOptions, StoreOptions};
 pub use crate::util::progress::Progress;
 pub use check::{ImportCheck, check_import};
 pub(crate) use ends::StoreContent;
@@ -166,7 +166,7 @@ pub(crate) use format::header;
 pub(crate) use inspect::cluster_in;
 pub use inspect::{Contents, Inspection, inspect};
 pub use keys::create_key_file;
-pub use listing::{Listing, LogInfo, latest, list, list_verified, list_verified_with, list_with};
+pub use listing::{Listing, LogInfo, latest};
 pub(crate) use maker::RunsSchedule;
 pub(crate) use owner::{Owner, OwnerKeeper};
 pub(crate) use reader::StoreReader;
@@ -186,36 +186,6 @@ use maker::{BackupMaker, BackupScope};
 use schedule::Schedule;
 use store::BackupKind;
 use supervisor::{Subject, Supervisor};
-
-/// Reads the input as each kind of object of the shipped log, and as their names.
-#[cfg(fuzzing)]
-pub fn read_shipped_log(input: &[u8]) {
-    segment::fuzz(input);
-    assert!(heartbeat::Heartbeat::parse(input).is_none_or(|beat| heartbeat::Heartbeat::parse(beat.encode().as_bytes()) == Some(beat)));
-
-    let objects: Vec<_> = String::from_utf8_lossy(input).lines().map(|name| (format!("{}/{name}", catalog::folder((1, 2))), 1)).collect();
-    for segment in catalog::Catalog::of_objects(&objects).segments((1, 2)) {
-        assert!(objects.contains(&(segment.name(), 1)));
-    }
-}
-
-/// Reads an etcd database as a restore does.
-///
-/// # Errors
-/// The same errors as a restore.
-#[cfg(fuzzing)]
-pub fn read_etcd_database(path: &Path) -> Result<()> {
-    crate::etcd_data::EtcdSnapshot::open(path, false)?.finish().map(drop)
-}
-
-/// Reads an etcd WAL as an import does.
-///
-/// # Errors
-/// The same errors as an import.
-#[cfg(fuzzing)]
-pub fn read_etcd_log(dir: &Path) -> Result<()> {
-    crate::etcd_data::EtcdLog::open(dir, 0, None, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
-}
 
 /// The creation time of a cluster's newest backup; `backups` is ordered oldest first. If `timeline` is given, only that timeline's backups
 /// count; pass 0 for a timeline without an id. Backups dated in the future are skipped, because their age is unknown.
@@ -382,7 +352,7 @@ impl Backups {
         self.maker.tasks.spawn_on(environment::owned(run), &self.executor.handle)
     }
 
-    /// Returns the stored backups and the current progress. [`list_with`] lists backups without a running server.
+    /// Returns the stored backups and the current progress. [`Listing::read`] lists backups without a running server.
     ///
     /// # Errors
     /// `Io` if the stored backups cannot be listed.

@@ -1,15 +1,15 @@
 //! The command line, environment variables and configuration file of the binary, compatible with etcd's.
 //!
-//! [`parse_invocation`] turns arguments, variables and a file reader into an [`Invocation`], which the binary executes. [`parse`] does the
-//! same for a server and the commands that work on its data. Parsing changes no file, does not read the clock or the process environment,
-//! and does not panic on any input. Some commands, such as `import` and `restore`, do inspect the directories that they are given.
+//! [`parse`] turns arguments, variables and a file reader into an [`Invocation`], which the binary executes. Parsing changes no file, does
+//! not read the clock or the process environment, and does not panic on any input. Some commands, such as `import` and `restore`, do
+//! inspect the directories that they are given.
 //!
 //! ```
-//! use quorate::cli::{Action, parse};
+//! use quorate::internals::cli::{Invocation, parse};
 //!
 //! let args = ["--name=node-1", "-election-timeout", "2000", "--pre-vote=false"].map(Into::into);
 //! let env = [("ETCD_NAME".into(), "shadowed".into()), ("ETCD_MAX_TXN_OPS".into(), "256".into())];
-//! let Action::Run(run) = parse(args, env, |_| unreachable!("no file is named"))? else { panic!("unexpected action") };
+//! let Invocation::Run(run) = parse(args, env, |_| unreachable!("no file is named"))? else { panic!("unexpected command") };
 //! assert_eq!((run.config.name.as_str(), run.config.max_txn_ops, run.config.pre_vote), ("node-1", 256, false));
 //!
 //! let error = parse(["--nmae=x".into()], [], |_| unreachable!()).unwrap_err().to_string();
@@ -92,11 +92,18 @@ pub(crate) const CONFIG_FILE_IS_KEY: &str = "the configuration file is set to a 
 const CONFIG_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Any command of the binary.
-#[derive(Clone)]
-#[non_exhaustive]
+#[derive(Clone, Debug)]
 pub enum Invocation {
-    /// Print a text, run a server, or work on a server's data.
-    Action(Action),
+    /// Print this text on standard output and exit with 0.
+    Print(String),
+    /// Run a server.
+    Run(Box<Run>),
+    /// Print the requests in a member's log, and exit.
+    PrintLog(PrintLog),
+    /// Make or list backups, or inspect, check or export a data directory, and exit.
+    Backup(BackupCommand),
+    /// Restore a backup as a member of a new cluster, and exit.
+    Restore(Box<RestoreCommand>),
     /// Run a node in embedded mode.
     Embed,
     /// Manage the nodes of a cluster in embedded mode.
@@ -115,24 +122,8 @@ pub enum Invocation {
     Top(TopCommand),
 }
 
-/// The action requested on the command line.
-#[derive(Clone, Debug)]
-pub enum Action {
-    /// Print this text on standard output and exit with 0.
-    Print(String),
-    /// Run a server.
-    Run(Box<Run>),
-    /// Print the requests in a member's log, and exit.
-    PrintLog(PrintLog),
-    /// Make or list backups, or inspect, check or export a data directory, and exit.
-    Backup(BackupCommand),
-    /// Restore a backup as a member of a new cluster, and exit.
-    Restore(Box<RestoreCommand>),
-}
-
 /// A server to run.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Run {
     /// The server's validated configuration.
     pub config: Config,
@@ -140,20 +131,8 @@ pub struct Run {
     pub log: LogConfig,
     /// Messages to log, in order, about where the configuration came from. They omit the values, which may be secret.
     pub notes: Vec<Note>,
-    /// The settings that only the binary acts on. Not part of the API.
-    #[doc(hidden)]
+    /// The settings that only the binary acts on.
     pub standalone: StandaloneOptions,
-}
-
-impl Run {
-    /// Refuses the settings that a server would ignore if it were started from `config` alone.
-    fn check_plain_server(&self) -> Result<()> {
-        if self.standalone == StandaloneOptions::default() {
-            return Ok(());
-        }
-        let settings = "initial-cluster-state=auto, restore, the root password and the settings of backups";
-        Err(Error::Config(format!("{settings} are available only to a standalone member of the binary")))
-    }
 }
 
 /// A message about the configuration, for the log.
@@ -175,25 +154,6 @@ impl Note {
     }
 }
 
-/// Like [`parse_invocation`], for the commands that are an [`Action`]. Prefer [`parse_invocation`], which knows all commands.
-///
-/// # Errors
-/// As [`parse_invocation`]. This function also refuses the commands `status`, `usage`, `top`, `embed`, `node`, `cluster`, `grpc-proxy` and
-/// `test-server`, and the settings that are not part of a [`Config`], such as the root password.
-pub fn parse(
-    args: impl IntoIterator<Item = OsString>,
-    env: impl IntoIterator<Item = (OsString, OsString)>,
-    read_file: impl FnOnce(&Path) -> io::Result<String>,
-) -> Result<Action> {
-    match parse_invocation(args, env, read_file)? {
-        Invocation::Action(Action::Run(run)) => run.check_plain_server().map(|()| Action::Run(run)),
-        Invocation::Action(action) => Ok(action),
-        _ => Err(Error::Config(
-            "the commands status, usage, top, embed, node, cluster, grpc-proxy and test-server are available only in the binary".into(),
-        )),
-    }
-}
-
 /// The command line that prints the help for an invocation with this first argument.
 pub fn help_command(first_arg: &OsStr) -> String {
     commands::tree().find_subcommand(first_arg).map_or_else(|| "quorate --help".into(), |command| format!("quorate {command} --help"))
@@ -203,7 +163,7 @@ pub fn help_command(first_arg: &OsStr) -> String {
 ///
 /// # Errors
 /// [`Error::Config`], whose text names the flag, variable or key, its value, and the valid values. The binary exits with 2.
-pub fn parse_invocation(
+pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     read_file: impl FnOnce(&Path) -> io::Result<String>,
@@ -214,43 +174,43 @@ pub fn parse_invocation(
     let matches = match match_args(commands::tree().args(ServerArgs::deprecated_flags(&args)), &args)? {
         // `quorate -h` gets the short help. If the first argument is a subcommand instead of a flag, `-h` gets clap's help.
         Matched::Help(_) if args.iter().any(|arg| arg == "-h") && args[0].starts_with('-') => {
-            return Ok(Invocation::Action(Action::Print(commands::short_help())));
+            return Ok(Invocation::Print(commands::short_help()));
         }
-        Matched::Help(text) => return Ok(Invocation::Action(Action::Print(text))),
+        Matched::Help(text) => return Ok(Invocation::Print(text)),
         Matched::Command(matches) => matches,
     };
-    Ok(Invocation::Action(match matches.subcommand() {
-        Some(("status", matches)) => return status::parse(matches, env).map(Invocation::Status),
-        Some(("usage", matches)) => return diagnostics::parse_usage(matches, env).map(Invocation::Usage),
-        Some(("top", matches)) => return diagnostics::parse_top(matches, env).map(Invocation::Top),
-        Some(("embed", _)) => return Ok(Invocation::Embed),
-        Some(("node", matches)) => return node::parse(matches).map(Invocation::Node),
-        Some(("cluster", matches)) => return cluster_admin::parse(matches, env, read_file).map(Box::new).map(Invocation::Cluster),
-        Some(("grpc-proxy", matches)) => return proxy::parse(matches).map(Box::new).map(Invocation::Proxy),
-        Some(("test-server", matches)) => return test_server::parse(matches),
-        Some(("backup", matches)) => Action::Backup(backup::parse_backup(matches, env)?),
-        Some(("inspect", matches)) => Action::Backup(inspect::parse(matches)?),
-        Some(("restore", matches)) => Action::Restore(Box::new(backup::parse_restore(matches)?)),
+    Ok(match matches.subcommand() {
+        Some(("status", matches)) => Invocation::Status(status::parse(matches, env)?),
+        Some(("usage", matches)) => Invocation::Usage(diagnostics::parse_usage(matches, env)?),
+        Some(("top", matches)) => Invocation::Top(diagnostics::parse_top(matches, env)?),
+        Some(("embed", _)) => Invocation::Embed,
+        Some(("node", matches)) => Invocation::Node(node::parse(matches)?),
+        Some(("cluster", matches)) => Invocation::Cluster(Box::new(cluster_admin::parse(matches, env, read_file)?)),
+        Some(("grpc-proxy", matches)) => Invocation::Proxy(Box::new(proxy::parse(matches)?)),
+        Some(("test-server", matches)) => test_server::parse(matches)?,
+        Some(("backup", matches)) => Invocation::Backup(backup::parse_backup(matches, env)?),
+        Some(("inspect", matches)) => Invocation::Backup(inspect::parse(matches)?),
+        Some(("restore", matches)) => Invocation::Restore(Box::new(backup::parse_restore(matches)?)),
         Some(("import", matches)) => import::parse_import(matches, env, read_file)?,
-        Some(("export", matches)) => Action::Backup(import::parse_export(matches)),
-        Some(("log", matches)) => Action::PrintLog(log::parse(matches)?),
-        Some(("completions", matches)) => Action::Print(commands::completions(&required::<String>(matches, "SHELL"))?),
-        Some(("man", _)) => Action::Print(man::page()),
-        Some(("version", _)) => Action::Print(commands::version()),
+        Some(("export", matches)) => Invocation::Backup(import::parse_export(matches)),
+        Some(("log", matches)) => Invocation::PrintLog(log::parse(matches)?),
+        Some(("completions", matches)) => Invocation::Print(commands::completions(&required::<String>(matches, "SHELL"))?),
+        Some(("man", _)) => Invocation::Print(man::page()),
+        Some(("version", _)) => Invocation::Print(commands::version()),
         _ => parse_server(&matches, env, read_file)?,
-    }))
+    })
 }
 
-fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<Action> {
+fn parse_server(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<Invocation> {
     let args = ServerArgs::parse(matches)?;
     if args.wants_version {
-        return Ok(Action::Print(commands::version()));
+        return Ok(Invocation::Print(commands::version()));
     }
     let mut settings = ServerSettings::default();
     let mut notes = Vec::new();
     // `Err`, used as a function, stops at the first invalid value.
     load_settings(args, env, read_file, &mut settings, &mut notes, &mut Err)?;
-    Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes, standalone: settings.standalone })))
+    Ok(Invocation::Run(Box::new(Run { config: settings.config, log: settings.log, notes, standalone: settings.standalone })))
 }
 
 /// Reads and validates a server's settings. `refuse` is called with the error for each invalid value: it returns `Err` to stop, or `Ok` to

@@ -102,7 +102,7 @@ use in_process::{Identity, RemoteCaller};
 use local::LocalBackend;
 use namespace::Namespace;
 
-pub use crate::config::TlsFiles;
+pub use crate::config::tls::TlsFiles;
 pub(crate) use backend::router::Router;
 pub use backup::Backup;
 pub use changes::{Change, Changes};

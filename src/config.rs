@@ -45,7 +45,7 @@ pub(crate) mod credentials;
 mod discovery;
 mod duration;
 pub(crate) mod paths;
-mod proxy;
+pub(crate) mod proxy;
 mod standalone;
 mod store_cache;
 #[cfg(test)]
@@ -62,20 +62,19 @@ pub(crate) use self::address::{INTERNET, source_ip};
 pub use self::url::{Scheme, Url};
 pub(crate) use self::url::{parse_endpoint, parse_endpoints, parse_url, without_user};
 pub use crate::runtime::threads::ThreadHook;
-pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
-pub(crate) use backup::{BackupLocation, redacted_location};
-pub use budget::MEMORY_LIMIT_MIN;
+pub(crate) use backup::{BUMP_REVISION, BackupConfig, BackupLocation, InspectOptions, RestoreOptions, StoreOptions, redacted_location};
+#[cfg(test)]
+pub(crate) use budget::MEMORY_LIMIT_MIN;
 pub(crate) use budget::{Budget, CONNECTIONS_MAX};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;
-pub use proxy::ProxyConfig;
-pub(crate) use standalone::Password;
-#[doc(hidden)]
-pub use standalone::StandaloneOptions;
+pub(crate) use proxy::ProxyConfig;
+pub(crate) use standalone::{Password, StandaloneOptions};
 pub(crate) use store_cache::StoreCache;
+pub(crate) use tls::TlsFiles;
 #[cfg(feature = "cli")]
 pub(crate) use tls::VALIDITY_YEARS_MAX;
-pub use tls::{CIPHER_SUITES, TlsFiles, TlsVersion, TransportSecurity};
+pub use tls::{CIPHER_SUITES, TlsVersion, TransportSecurity};
 #[cfg(all(test, feature = "tls"))]
 pub(crate) use tokens::SIGN_METHODS;
 pub(crate) use tokens::{JwtOptions, TokenSetting};
@@ -90,30 +89,30 @@ pub(crate) const STORAGE_VERSION: &str = "3.7.0";
 pub(crate) const MINOR_VERSION: &str = "3.7";
 
 /// The space quota if `quota_backend_bytes` is 0: 2 GiB.
-pub const DEFAULT_QUOTA_BYTES: u64 = 2 * 1024 * 1024 * 1024;
+pub(crate) const DEFAULT_QUOTA_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
 /// The default limit of a [mirror](crate::client::Mirror), in bytes: 1 GiB.
-pub const MIRROR_BYTES_MAX: usize = 1 << 30;
+pub(crate) const MIRROR_BYTES_MAX: usize = 1 << 30;
 
 /// Maximum election timeout in milliseconds. [`Config::validate`] rejects a longer timeout, because it could leave a cluster without a
 /// leader for a minute.
-pub const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
+pub(crate) const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
 
 /// Maximum of `max_request_bytes`. [`Config::validate`] rejects a larger value, because a request is one log entry, which is limited to 32
 /// MiB including its framing.
-pub const REQUEST_BYTES_MAX: usize = 31 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 31 << 20;
 
 /// Minimum interval between progress notifications of an idle watch. [`Config::validate`] rejects a shorter interval.
-pub const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+pub(crate) const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Minimum interval between keepalive pings to a client; a shorter interval is raised to this value.
-pub const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+pub(crate) const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum of `threads`. [`Config::validate`] rejects a larger value.
-pub const THREADS_MAX: usize = 256;
+pub(crate) const THREADS_MAX: usize = 256;
 
 /// Minimum size of the value cache: 1 MiB, enough for a few blocks. [`Config::validate`] rejects a smaller size.
-pub const VALUE_CACHE_BYTES_MIN: usize = 1024 * 1024;
+pub(crate) const VALUE_CACHE_BYTES_MIN: usize = 1024 * 1024;
 
 /// The configuration of a server. See the [module docs](self) for how its fields are named and validated.
 #[derive(Clone, Debug, PartialEq)]
@@ -183,14 +182,11 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     /// Milliseconds without a heartbeat after which a follower starts an election. Default: 1000.
     pub election_timeout_ms: u64,
-    /// No effect. In etcd, the log entries between two snapshots; here the log is truncated as soon as the state is stored.
-    /// Default: 10,000.
-    pub snapshot_count: u64,
     /// Log entries retained for slow followers; a follower that lags further receives a snapshot. No effect in a single-member cluster.
     /// Default: 5,000.
     pub snapshot_catchup_entries: u64,
 
-    /// Maximum size of the stored data in bytes; writes beyond this size are rejected. 0 selects [`DEFAULT_QUOTA_BYTES`], and a negative
+    /// Maximum size of the stored data in bytes; writes beyond this size are rejected. 0 selects 2 GiB, and a negative
     /// value disables the quota. See [`Config::quota`].
     pub quota_backend_bytes: i64,
     /// Maximum number of compares, or of operations, in a transaction. Default: 128.
@@ -219,8 +215,6 @@ pub struct Config {
     /// Let other processes of this user listen on the same ports (`SO_REUSEPORT`).
     pub socket_reuse_port: bool,
 
-    /// No effect. In etcd, clients that ping more often than this are disconnected. Default: 5 s.
-    pub grpc_keepalive_min_time: Duration,
     /// How often an idle connection is pinged; zero disables pings. See [`Config::grpc_keepalive`]. Default: 2 h.
     pub grpc_keepalive_interval: Duration,
     /// How long to wait for a ping response before closing the connection; zero means no limit. Default: 20 s.
@@ -234,10 +228,6 @@ pub struct Config {
     /// Whether to retain less history than `auto_compaction_retention` says when the quota or the memory is nearly used up. This is set for
     /// an embedded node that uses the default retention.
     pub(crate) compacts_for_space: bool,
-    /// No effect. In etcd, the revisions per compaction step; here steps are always short. Default: 1,000.
-    pub compaction_batch_limit: usize,
-    /// No effect. In etcd, the pause between compaction steps; here compaction throttles itself. Default: 10 ms.
-    pub compaction_sleep_interval: Duration,
 
     /// Compare this member's data with its peers' data before serving, and refuse to start if it differs from the majority. The check
     /// hashes the whole history on every member, for at most five seconds. Default: true (false in etcd).
@@ -270,7 +260,7 @@ pub struct Config {
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
-    /// The memory budget in bytes, at least [`MEMORY_LIMIT_MIN`]. The sizes of all caches, queues and buffers are derived from it. The
+    /// The memory budget in bytes, at least 128 MiB. The sizes of all caches, queues and buffers are derived from it. The
     /// member may take a quarter more, so **its container needs 1.25 times this limit**. Large requests wait until the budget has room for
     /// them. Not an etcd setting. Default: none, and each buffer has a fixed limit.
     pub memory_limit: Option<usize>,
@@ -323,7 +313,6 @@ impl Default for Config {
             pre_vote: true,
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1000,
-            snapshot_count: 10_000,
             snapshot_catchup_entries: 5_000,
             quota_backend_bytes: 0,
             max_txn_ops: 128,
@@ -336,13 +325,10 @@ impl Default for Config {
             cors: vec!["*".into()],
             host_whitelist: vec!["*".into()],
             socket_reuse_port: false,
-            grpc_keepalive_min_time: Duration::from_secs(5),
             grpc_keepalive_interval: Duration::from_secs(2 * 60 * 60),
             grpc_keepalive_timeout: Duration::from_secs(20),
             auto_compaction_mode: AutoCompactionMode::Periodic,
             auto_compaction_retention: "0".into(),
-            compaction_batch_limit: 1_000,
-            compaction_sleep_interval: Duration::from_millis(10),
             initial_corrupt_check: true,
             set_member_local_addr: false,
             corrupt_check_time: Duration::ZERO,
@@ -462,7 +448,7 @@ impl Config {
 
     /// The maximum size of the value cache in bytes. [`value_cache_bytes`](Config::value_cache_bytes) sets it. The default is the smallest
     /// of three sizes: half of the quota, a quarter of the memory that the machine and cgroup allow, and a 16th of
-    /// [`memory_limit`](Config::memory_limit). The default is never below [`VALUE_CACHE_BYTES_MIN`]. Values that are written, or loaded at
+    /// [`memory_limit`](Config::memory_limit). The default is never below 1 MiB. Values that are written, or loaded at
     /// startup, take at most 96 MiB of the cache; the cache grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
@@ -476,7 +462,7 @@ impl Config {
     }
 
     /// The number of threads that serve clients. If the field `threads` is 0, this is the number of CPUs that the cgroup quota and CPU set
-    /// allow, minus one CPU for Raft and the disk writers, but at least 1 and at most [`THREADS_MAX`].
+    /// allow, minus one CPU for Raft and the disk writers, but at least 1 and at most 256.
     pub fn threads(&self) -> usize {
         let allowed = || std::thread::available_parallelism().map_or(1, usize::from);
         if self.threads == 0 { (allowed() - 1).clamp(1, THREADS_MAX) } else { self.threads }

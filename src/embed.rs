@@ -77,16 +77,16 @@
 //!   node's own, or that of another node that it knows.
 
 pub mod admin;
-pub mod availability;
+mod availability;
 mod backups;
-pub mod bootstrap;
+pub(crate) mod bootstrap;
 mod cluster;
-pub mod config;
+mod config;
 mod exchange;
 mod health;
 mod irreversible;
 mod lifecycle;
-pub mod membership;
+mod membership;
 mod node;
 mod peer_port;
 mod placement;
@@ -96,14 +96,11 @@ mod recovery;
 mod security;
 
 pub use self::availability::{Access, Availability};
-pub use self::backups::restore::{RestoredNode, restore, restore_with};
-#[doc(inline)]
-pub use self::bootstrap::paxos::Role;
+pub use self::backups::restore::{RestoredNode, restore};
+pub use self::bootstrap::paxos::{MembershipChange, Role};
 pub use self::bootstrap::token::Token;
-pub use self::config::{Backend, EmbedConfig, Servers, TlsMode};
+pub use self::config::{Backend, CLIENT_PORT, EmbedConfig, PEER_PORT, Servers, TlsMode};
 #[cfg(feature = "simulation")]
 pub(crate) use self::lifecycle::simulated;
 pub use self::node::Node;
 pub use self::probe::Peer;
-pub use crate::client::{Secret, TlsFiles};
-pub use crate::config::{BackupConfig, StoreOptions};

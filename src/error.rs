@@ -97,8 +97,27 @@ pub enum Error {
     CutOff(String),
 
     /// A change to a cluster's servers was rejected, and nothing was changed.
+    ///
+    /// | reason | |
+    /// |---|---|
+    /// | `Unreachable` | the node to be promoted does not respond to the server that checks it |
+    /// | `NoCluster`, `OtherCluster` | the node belongs to no cluster yet, or to another cluster |
+    /// | `NotAClient` | the node is a server, or was removed |
+    /// | `NotEligible` | the node has `KV_ELIGIBLE=false` or a full disk, or was drained |
+    /// | `NoClient` | no eligible client is up to take a drained server's place |
+    /// | `NotReady` | the server to be drained is starting, and knows no eligible client yet |
+    /// | `NotANode` | no node and no credentials have this name or id |
+    /// | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |
+    /// | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses point to the same node; the node was already promoted; another server has the node's address |
+    /// | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
+    /// | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](crate::embed::Node::replace_alive) replaces it anyway |
+    /// | `ServerCount` | growing or replacing would result in a number of servers other than one, three or five; removals are exempt |
+    /// | `QuorumAtRisk` | the remaining live servers would not form a quorum |
+    /// | `Busy` | another change is still in progress |
+    /// | `NotEmbedded` | the store is an external etcd |
+    /// | `Failed` | the change failed; the message has the cause |
     Ineligible {
-        /// A stable name for the reason; see [`embed::membership`](crate::embed::membership).
+        /// A stable name for the reason, from the table above.
         reason: String,
         /// The server, and the requirement that it fails.
         what: String,

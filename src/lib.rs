@@ -93,7 +93,7 @@
 //!
 //! - [The guarantees](guide#what-you-can-rely-on) for durability and consistency.
 //! - [`client`]: watches, transactions, sessions, locks, elections and [mirrors](client::Mirror).
-//! - [`config`] and [`embed::config`]: the settings of a member and of a node.
+//! - [`Config`] and [`embed::EmbedConfig`]: the settings of a member and of a node.
 //! - [`backup`]: scheduled and continuous backups, and restores.
 //! - The reference manual, with every flag, limit and difference from etcd, is in the package's `docs` directory.
 // The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.
@@ -109,13 +109,11 @@ mod api;
 pub mod backup;
 mod budget;
 #[cfg(feature = "cli")]
-pub mod cli;
+mod cli;
 pub mod client;
 pub mod config;
-// For the binary. Not part of the API.
 #[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod ctl;
+mod ctl;
 pub mod embed;
 mod error;
 mod etcd_data;
@@ -130,6 +128,8 @@ mod etcd_data;
 #[doc = include_str!("../docs/guide.md")]
 #[cfg(all(doc, not(doctest)))]
 pub mod guide {}
+#[doc(hidden)]
+pub mod internals;
 mod member;
 mod net;
 pub mod proto;
@@ -138,22 +138,17 @@ mod raft;
 mod recovery;
 mod runtime;
 mod server;
-// For the binary. Not part of the API.
 #[cfg(any(feature = "cli", feature = "simulation"))]
-#[doc(hidden)]
-pub mod standalone;
+mod standalone;
 mod state;
-// For the binary and the test harness. Not part of the API.
-#[doc(hidden)]
-pub mod system;
+#[allow(missing_docs, reason = "public only through `internals`")]
+mod storage;
+mod system;
 mod telemetry;
 mod test_support;
-mod util;
-// For the fuzz targets, which are a separate crate. Not part of the API.
-#[doc(hidden)]
-pub mod storage;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod util;
 
 /// The crates whose types appear in this crate's API, in the versions that it uses.
 pub mod reexports {
@@ -164,22 +159,9 @@ pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
 pub use error::{ApplyError, Error, ErrorKind, Missing, Outage, Result};
-#[cfg(feature = "cli")]
-pub use raft::log_dump;
 pub use server::Server;
-#[cfg(fuzzing)]
-#[doc(hidden)]
-pub use state::mvcc::model;
-#[doc(hidden)]
-pub use state::snapshot;
 pub use telemetry::status::Readiness;
 pub use telemetry::{metrics, spans};
-#[cfg(fuzzing)]
-#[doc(hidden)]
-pub use test_support::fuzz;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use test_support::sim;
 
 /// Compiles and runs the Rust code of the README and of the pages under `docs/`.
 #[cfg(doctest)]

@@ -86,7 +86,7 @@ mod grpc {
         }
     }
 }
-mod quorate {
+pub(crate) mod quorate {
     #[allow(missing_docs, clippy::all, clippy::pedantic)]
     pub mod bootstrap {
         tonic::include_proto!("quorate.bootstrap");
@@ -137,12 +137,7 @@ mod raw;
 
 #[doc(inline)]
 pub use self::grpc::health::v1 as health;
-#[doc(hidden)]
-pub use self::quorate::bootstrap;
-#[doc(hidden)]
-pub use self::quorate::internal;
-#[doc(hidden)]
-pub use self::quorate::peer;
+pub(crate) use self::quorate::{bootstrap, internal, peer};
 pub(crate) use divergence::Divergence;
 pub(crate) use raw::RawMessage;
 

@@ -50,7 +50,7 @@ mod standalone;
 mod tests;
 mod watch;
 
-pub use crate::config::ProxyConfig;
+pub use crate::config::proxy::ProxyConfig;
 pub use standalone::GrpcProxy;
 use standalone::Proxies;
 

@@ -11,5 +11,5 @@ pub(crate) mod auth;
 pub(crate) mod lease;
 pub(crate) mod mvcc;
 // Public for the fuzz targets, but not part of the API.
-#[doc(hidden)]
-pub mod snapshot;
+#[allow(missing_docs, reason = "public only through `internals`")]
+pub(crate) mod snapshot;

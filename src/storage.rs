@@ -59,21 +59,22 @@ use crate::error::{Error, Result};
 
 pub(crate) mod bolt;
 pub(crate) mod damage;
-pub mod dir;
+pub(crate) mod dir;
 pub(crate) mod files;
-pub mod history;
-pub mod keys;
+pub(crate) mod history;
+pub(crate) mod keys;
 pub(crate) mod kind;
 pub(crate) mod log_dir;
-pub mod mem;
+#[cfg_attr(not(test), allow(dead_code, reason = "only tests inject every kind of fault"))]
+pub(crate) mod mem;
 pub(crate) mod replace;
-pub mod sled;
+pub(crate) mod sled;
 mod space;
 #[cfg(test)]
 mod tests;
 mod uncached;
 pub(crate) mod verdict_file;
-pub mod wal;
+pub(crate) mod wal;
 
 pub use space::Space;
 

@@ -8,7 +8,7 @@
 use std::ffi::OsString;
 
 use libfuzzer_sys::fuzz_target;
-use quorate::cli::{Action, parse};
+use quorate::internals::cli::{Invocation, parse};
 
 fuzz_target!(|data: &[u8]| {
     let Some((counts, data)) = data.split_first() else { return };
@@ -24,7 +24,7 @@ fuzz_target!(|data: &[u8]| {
         .collect();
     let file = lines.next().unwrap_or_default();
     for args in [args.clone(), args.into_iter().chain(["--config-file=f".into()]).collect()] {
-        if let Ok(Action::Run(run)) = parse(args, env.clone(), |_| Ok(file.to_owned())) {
+        if let Ok(Invocation::Run(run)) = parse(args, env.clone(), |_| Ok(file.to_owned())) {
             run.config.validate().expect("an accepted configuration is valid");
             // Deriving values from a valid configuration must not fail.
             let _ = (run.config.quota(), run.config.grpc_keepalive(), run.config.effective_data_dir());

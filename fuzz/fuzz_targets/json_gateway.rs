@@ -1,4 +1,4 @@
 //! See `src/api/gateway/fuzz.rs`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate::fuzz::json_gateway(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate::internals::fuzz::json_gateway(bytes));

@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate::storage::wal::{LogRecord, decode_segment};
+use quorate::internals::storage::wal::{LogRecord, decode_segment};
 
 /// Offsets and lengths in a segment, as defined by its format.
 const SEGMENT_HEADER: usize = 64;

@@ -4,4 +4,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|input: &[u8]| quorate::backup::read_shipped_log(input));
+fuzz_target!(|input: &[u8]| quorate::internals::read_shipped_log(input));

@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
-use quorate::snapshot::{self, Decoder, Item};
+use quorate::internals::snapshot::{self, Decoder, Item};
 use sha2::{Digest, Sha256};
 
 /// Returns the header and the items if the whole stream is valid.

@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|bytes: &[u8]| quorate::model::run(bytes));
+fuzz_target!(|bytes: &[u8]| quorate::internals::model::run(bytes));

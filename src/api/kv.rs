@@ -295,7 +295,7 @@ mod tests {
         let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
         // Nine of these values are held in memory. A chunk has room for two, so the ninth and the tenth would fit into the same chunk.
         for key in 0..10 {
-            server.client().put(format!("k{key}"), vec![7_u8; 900_000]).await.unwrap();
+            server.client().key(format!("k{key}")).put(vec![7_u8; 900_000]).await.unwrap();
         }
         let answer = server.member().range(&Caller::host(), &RangeRequest::prefix("k")).await.unwrap();
         assert_eq!(answer.result.hits.iter().filter(|hit| hit.kv.is_some()).count(), 9);

@@ -3,7 +3,7 @@
 //! A *timeline* is one continuous history of a cluster, and its *log* is stored in *segments*. A *chain* is a backup, its `base`, with the
 //! segments that continue it without a gap. A backup's `lineage` names its timeline, and is `None` if the backup's beginning is unreadable.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use tokio_util::sync::CancellationToken;
 
@@ -13,7 +13,7 @@ use super::replay::{check_link, link_of, read_ahead};
 use super::segment::TimelineKey;
 use super::store::{BackupInfo, BackupStore, LastTry, Soundness, is_archived, is_missing};
 use super::{choice, format, location};
-use crate::config::{BackupConfig, StoreOptions};
+use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 
 /// The backups in a store.
@@ -214,44 +214,6 @@ impl LogInfo {
             soundness,
         }
     }
-}
-
-fn config_of(dir: &Path, options: &StoreOptions) -> BackupConfig {
-    BackupConfig { store_options: options.clone(), ..BackupConfig::new(dir) }
-}
-
-/// [`list_with`] without options.
-///
-/// # Errors
-/// As [`list_with`].
-pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
-    list_with(dir, &StoreOptions::default())
-}
-
-/// [`Listing::read`] for a directory or an object store URL, without a key file.
-///
-/// The [options](BackupConfig::store_options) override the object store's environment variables, and are ignored for a directory.
-///
-/// # Errors
-/// `Io`; `Config` for an invalid URL or an unknown option.
-pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
-    Listing::read(&config_of(dir.as_ref(), options))
-}
-
-/// [`list_verified_with`] without options.
-///
-/// # Errors
-/// As [`list_with`].
-pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
-    list_verified_with(dir, &StoreOptions::default())
-}
-
-/// [`Listing::verified`] for a directory or an object store URL, without a key file.
-///
-/// # Errors
-/// As [`list_with`].
-pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
-    Listing::verified(&config_of(dir.as_ref(), options))
 }
 
 /// Finds the backup from which a restore with [`RestoreOptions::latest`](super::RestoreOptions::latest) would start: normally the newest

@@ -1,10 +1,10 @@
 //! Parses the commands `quorate backup` and `quorate restore`, and the flags that `quorate import` shares with `restore`.
 //!
 //! ```
-//! use quorate::cli::{Action, parse};
+//! use quorate::internals::cli::{Invocation, parse};
 //!
 //! let args = ["restore", "q.backup", "--data-dir=/var/lib/q", "--name", "a", "--bump-revision=7"].map(Into::into);
-//! let Action::Restore(restore) = parse(args, [], |_| unreachable!())? else { panic!("unexpected action") };
+//! let Invocation::Restore(restore) = parse(args, [], |_| unreachable!())? else { panic!("unexpected command") };
 //! assert_eq!((restore.file.to_str(), restore.options.name.as_str(), restore.options.bump_revision), (Some("q.backup"), "a", 7));
 //! # Ok::<(), quorate::Error>(())
 //! ```
@@ -27,7 +27,6 @@ use crate::storage::kind;
 
 /// A command that works on backups or on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum BackupCommand {
     /// Back up a running member.
     Save {
@@ -42,7 +41,6 @@ pub enum BackupCommand {
     },
     /// Like `Save`, for the cases that its fields cannot express: the cluster is found through the variables or the directory of an
     /// embedded node, or the backup is encrypted.
-    #[non_exhaustive]
     SaveFrom {
         /// Where to store the backup: a directory or a URL.
         dir: PathBuf,
@@ -63,7 +61,6 @@ pub enum BackupCommand {
         json: bool,
     },
     /// As [`List`](Self::List), with a key file.
-    #[non_exhaustive]
     ListEncrypted {
         /// Where the backups are stored: a directory or a URL.
         dir: PathBuf,
@@ -75,7 +72,6 @@ pub enum BackupCommand {
         json: bool,
     },
     /// Restore the latest state in a backup store into a temporary directory, and report on it.
-    #[non_exhaustive]
     Check {
         /// Where the backups are stored: a directory or a URL.
         dir: PathBuf,
@@ -87,7 +83,6 @@ pub enum BackupCommand {
         json: bool,
     },
     /// Create a key file.
-    #[non_exhaustive]
     Key {
         /// The new file.
         file: PathBuf,
@@ -100,7 +95,6 @@ pub enum BackupCommand {
         json: bool,
     },
     /// Report whether quorate can take over an etcd data directory, and run with etcd's settings.
-    #[non_exhaustive]
     CheckImport {
         /// The data directory of etcd.
         etcd_dir: PathBuf,
@@ -114,7 +108,6 @@ pub enum BackupCommand {
         json: bool,
     },
     /// Turn a member's data directory into etcd's.
-    #[non_exhaustive]
     Export {
         /// The data directory.
         data_dir: PathBuf,
@@ -134,7 +127,6 @@ impl BackupCommand {
 
 /// A backup to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RestoreCommand {
     /// The backup: a file or its URL. With `--latest`, `--to-revision` or `--to-time`, it may instead be a backup store: the directory or
     /// URL that holds the backups.
@@ -142,7 +134,7 @@ pub struct RestoreCommand {
     /// The member to restore the backup to.
     pub options: RestoreOptions,
     /// Whether to restore an embedded node, configured by its environment variables. An empty `options.data_dir` then defaults to the data
-    /// directory that those variables configure; see [`restore_with`](crate::embed::restore_with) for the other options that apply.
+    /// directory that those variables configure; see [`restore`](crate::embed::restore()) for the other options that apply.
     pub node: bool,
 }
 
@@ -384,18 +376,18 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Action;
+    use crate::cli::Invocation;
 
-    fn parse(command: &str, text: &str) -> Result<Action> {
+    fn parse(command: &str, text: &str) -> Result<Invocation> {
         crate::cli::parse([command].into_iter().chain(text.split_whitespace()).map(Into::into), [], |_| unreachable!())
     }
 
     fn backup(text: &str) -> Result<BackupCommand> {
-        parse("backup", text).map(|action| if let Action::Backup(command) = action { command } else { panic!("{action:?}") })
+        parse("backup", text).map(|action| if let Invocation::Backup(command) = action { command } else { panic!("{action:?}") })
     }
 
     fn restore(text: &str) -> Result<RestoreCommand> {
-        parse("restore", text).map(|action| if let Action::Restore(command) = action { *command } else { panic!("{action:?}") })
+        parse("restore", text).map(|action| if let Invocation::Restore(command) = action { *command } else { panic!("{action:?}") })
     }
 
     #[test]
@@ -416,7 +408,7 @@ mod tests {
         let node = restore("q --node --bump-revision=7").unwrap();
         assert!(node.node && !member.node && node.options.data_dir.as_os_str().is_empty() && node.options.mark_compacted);
         assert_eq!(restore("q --node --data-dir=d").unwrap().options.data_dir, PathBuf::from("d"));
-        assert!(matches!((parse("restore", "--help"), parse("backup", "-h")), (Ok(Action::Print(_)), Ok(Action::Print(_)))));
+        assert!(matches!((parse("restore", "--help"), parse("backup", "-h")), (Ok(Invocation::Print(_)), Ok(Invocation::Print(_)))));
     }
 
     #[test]

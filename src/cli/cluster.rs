@@ -29,7 +29,6 @@ ETCDCTL_CERT and ETCDCTL_KEY stand in for their flags. If authentication is enab
 
 /// Where a command looks for its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClusterSource {
     /// At the client URLs of members.
     Endpoints {

@@ -15,7 +15,6 @@ use crate::error::{Error, Result};
 
 /// A command for a cluster of standalone members.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ClusterCommand {
     /// The settings of a member, of which the list of members, the token and the peer certificates are used.
     pub config: Config,
@@ -30,7 +29,6 @@ pub struct ClusterCommand {
 
 /// The operation of a [`ClusterCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClusterOperation {
     /// Remove the members that are not listed.
     Shrink {

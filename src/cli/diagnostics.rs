@@ -13,7 +13,6 @@ use crate::telemetry::sampler::DURATION_MAX;
 
 /// A request for the space that the keys of a cluster take.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct UsageCommand {
     /// Where to look for the cluster.
     pub cluster: ClusterSource,
@@ -29,7 +28,6 @@ pub struct UsageCommand {
 
 /// A request for a sample of a cluster's load.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TopCommand {
     /// Where to look for the cluster.
     pub cluster: ClusterSource,

@@ -87,6 +87,17 @@ macro_rules! undescribed {
 }
 pub(super) use undescribed;
 
+/// A flag without effect that users of etcd often set, so the help explains it.
+pub(super) const fn accepted<T>(
+    group: &'static str,
+    name: &'static str,
+    kind: ValueKind,
+    default: &'static str,
+    help: &'static str,
+) -> Flag<T> {
+    Flag { name, kind, default, help, group, effect: FlagEffect::Accepted(help) }
+}
+
 pub(super) const fn unsupported<T>(name: &'static str, kind: ValueKind, default: &'static str, why: &'static str) -> Flag<T> {
     Flag { name, kind, default, help: "", group: "", effect: FlagEffect::Unsupported(why) }
 }

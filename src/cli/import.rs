@@ -18,7 +18,7 @@ use super::backup::{self, BackupCommand};
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, operand, set};
 use super::server_flags::{self, FLAGS, UNUSED_FLAGS};
 use super::settings::ServerSettings;
-use super::{Action, load_settings};
+use super::{Invocation, load_settings};
 use crate::config::RestoreOptions;
 use crate::error::{Error, Result};
 use crate::etcd_data::has_segments;
@@ -87,7 +87,7 @@ pub(super) fn parse_export(matches: &ArgMatches) -> BackupCommand {
 }
 
 /// Parses `quorate import`. `env` and `read_file` supply etcd's variables and configuration file for `--check`.
-pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<Action> {
+pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Path) -> io::Result<String>) -> Result<Invocation> {
     let flags = read_flags(matches, CHECK_FLAGS)?;
     let etcd_dir: PathBuf = required(matches, "ETCD_DIR");
     let etcd_flags: Vec<String> = values(matches, "ETCD_FLAGS").map(str::to_owned).collect();
@@ -100,7 +100,7 @@ pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOn
     let command = backup::parse_import(matches, etcd_dir.clone(), default_data_dir)?;
     require_etcd_dir(&etcd_dir)?;
     if !flags.check {
-        return Ok(Action::Restore(Box::new(command)));
+        return Ok(Invocation::Restore(Box::new(command)));
     }
 
     let SettingsReview { settings, refused, mut ignored } = review_settings(&etcd_flags, env, read_file);
@@ -114,7 +114,7 @@ pub(super) fn parse_import(matches: &ArgMatches, env: &Env, read_file: impl FnOn
 
     let mut options = command.options;
     apply_etcd_settings(&mut options, settings, &etcd_dir, is_copy);
-    Ok(Action::Backup(BackupCommand::CheckImport { etcd_dir, options: Box::new(options), refused, ignored, json: flags.json }))
+    Ok(Invocation::Backup(BackupCommand::CheckImport { etcd_dir, options: Box::new(options), refused, ignored, json: flags.json }))
 }
 
 /// Fails if the directory belongs to an embedded node, or has no `member` directory.
@@ -210,7 +210,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("member")).unwrap();
         let args = ["import", dir.path().to_str().unwrap()].into_iter().chain(flags.split_whitespace()).map(Into::into);
         let action = crate::cli::parse(args, [("ETCD_MAX_TXN_OPS".into(), "many".into())], |_| Ok(file.into()))?;
-        if let Action::Backup(command) = action { Ok(command) } else { panic!("{action:?}") }
+        if let Invocation::Backup(command) = action { Ok(command) } else { panic!("{action:?}") }
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The command `quorate log`.
 //!
 //! ```
-//! use quorate::cli::{Action, parse};
+//! use quorate::internals::cli::{Invocation, parse};
 //!
 //! let args = ["log", "--data-dir=/var/lib/q", "--from", "17", "--json"].map(Into::into);
-//! let Action::PrintLog(print) = parse(args, [], |_| unreachable!())? else { panic!("unexpected action") };
+//! let Invocation::PrintLog(print) = parse(args, [], |_| unreachable!())? else { panic!("unexpected command") };
 //! assert_eq!((print.wal_dir.to_str(), print.from, print.json), (Some("/var/lib/q/member/wal"), 17, true));
 //! # Ok::<(), quorate::Error>(())
 //! ```
@@ -19,7 +19,6 @@ use crate::error::{Error, Result};
 
 /// A log to print.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PrintLog {
     /// The directory that holds the log's segments.
     pub wal_dir: PathBuf,

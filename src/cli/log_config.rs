@@ -10,7 +10,6 @@ use crate::error::{Error, Result};
 
 /// Where and how the binary logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LogConfig {
     /// The minimum level to log.
     pub level: LogLevel,
@@ -58,7 +57,6 @@ impl LogConfig {
 
 /// When the log file is rotated, and how many old files are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LogRotation {
     /// Whether rotation is enabled.
     pub is_enabled: bool,

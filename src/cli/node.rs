@@ -13,7 +13,6 @@ use crate::error::{Error, Result};
 
 /// An operation on the nodes of a cluster in embedded mode. Nodes are identified as described by `quorate node --help`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NodeCommand {
     /// List the nodes.
     List {
@@ -35,9 +34,7 @@ pub enum NodeCommand {
     },
     /// Remove this node, or revoke these credentials.
     Remove(String),
-    /// Write client credentials into this directory.
-    Credentials(PathBuf),
-    /// Like `Credentials`, with options that differ from the defaults.
+    /// Write client credentials into a directory.
     IssueCredentials {
         /// The directory for the files.
         dir: PathBuf,
@@ -66,15 +63,8 @@ pub enum NodeCommand {
     Wait(Duration),
     /// Replace a cluster that has lost its quorum by a new one, with the newest data that is left.
     Recover {
-        /// Whether to proceed without asking.
-        yes: bool,
-    },
-    /// As [`Recover`](Self::Recover), when no copy of the data has all writes, as after two clusters have diverged. The operator chooses
-    /// one copy, or *side*, and gives up the writes of the others.
-    #[non_exhaustive]
-    RecoverKeeping {
-        /// The name of the side to keep.
-        side: String,
+        /// The copy of the data, or *side*, to keep if none has all writes, as after two clusters have diverged.
+        keep: Option<String>,
         /// Whether to proceed without asking.
         yes: bool,
     },
@@ -155,7 +145,7 @@ fn parse_credentials(args: &ArgMatches, json: bool) -> Result<NodeCommand> {
     if json {
         return Err(Error::Config("--json applies only to `quorate node credentials --list`".into()));
     }
-    Ok(if has_options { NodeCommand::IssueCredentials { dir: dir.into(), options } } else { NodeCommand::Credentials(dir.into()) })
+    Ok(NodeCommand::IssueCredentials { dir: dir.into(), options })
 }
 
 pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
@@ -174,10 +164,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
         ("token", false, false) => NodeCommand::Token,
         ("rotate-ca", false, false) => NodeCommand::RotateCa,
         ("resume", false, false) => NodeCommand::Resume,
-        ("recover", false, false) => match (args.get_one::<String>("keep").cloned(), args.get_flag("yes")) {
-            (Some(side), yes) => NodeCommand::RecoverKeeping { side, yes },
-            (None, yes) => NodeCommand::Recover { yes },
-        },
+        ("recover", false, false) => NodeCommand::Recover { keep: args.get_one("keep").cloned(), yes: args.get_flag("yes") },
         ("wait", false, false) => NodeCommand::Wait(duration(args, "timeout")?),
         _ => {
             return Err(Error::Config("--json applies only to lists, and --even-alive only to `quorate node replace`".into()));

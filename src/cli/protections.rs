@@ -48,15 +48,13 @@ pub(super) fn of_key(key: &str, value: &Value) -> Option<Note> {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::{Action, Invocation, parse_invocation};
+    use crate::cli::{Invocation, parse};
 
     /// The warnings of a start with these flags, variables and configuration file, or its error.
     fn warnings(args: &str, env: &[(&str, &str)], file: &str) -> String {
         let env = env.iter().map(|(name, value)| (name.into(), value.into()));
-        match parse_invocation(args.split_whitespace().map(Into::into), env, |_| Ok(file.into())) {
-            Ok(Invocation::Action(Action::Run(run))) => {
-                run.notes.into_iter().filter(|note| note.is_warning).map(|note| note.text).collect()
-            }
+        match parse(args.split_whitespace().map(Into::into), env, |_| Ok(file.into())) {
+            Ok(Invocation::Run(run)) => run.notes.into_iter().filter(|note| note.is_warning).map(|note| note.text).collect(),
             Ok(_) => panic!("{args} runs no member"),
             Err(error) => error.to_string(),
         }
@@ -69,7 +67,7 @@ mod tests {
             assert!(warnings("--config-file=f", &[], &file(typed)).contains("root-password"), "{typed}");
         }
         for typed in ["Xk29", "12345", "012345", "0x1F", "1e3", "no", "'#Xk29'", "'012345'"] {
-            let Ok(Action::Run(run)) = crate::cli::parse(["--config-file=f".into()], [], |_| Ok(file(typed))) else { panic!("{typed}") };
+            let Ok(Invocation::Run(run)) = parse(["--config-file=f".into()], [], |_| Ok(file(typed))) else { panic!("{typed}") };
             assert_eq!(run.standalone.root_password.unwrap().0, typed.trim_matches('\''));
             assert!(run.notes.iter().all(|note| !note.is_warning), "{typed}");
         }

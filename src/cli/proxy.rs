@@ -13,7 +13,6 @@ use crate::error::Result;
 
 /// A proxy to run.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ProxyCommand {
     /// The proxy's validated configuration.
     pub config: ProxyConfig,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::feature_gates;
 use super::flag::FlagEffect::{self, Accepted, Ignored, Unsupported};
 use super::flag::ValueKind::{self, Amount, Any, Bool, Duration as Time, List, Number, Size, Text};
-use super::flag::{Flag, Parsed, boolean, int, list, one_of, path, set, size, sorted, text, uint, undescribed, urls};
+use super::flag::{Flag, Parsed, accepted, boolean, int, list, one_of, path, set, size, sorted, text, uint, undescribed, urls};
 use super::log_config::{LogFormat, LogLevel, LogOutput, ROTATION_JSON};
 use super::settings::ServerSettings;
 use crate::config::{
@@ -80,13 +80,13 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(MEMBER, "listen-client-http-urls", List, "", "Comma-separated URLs to listen on for clients' HTTP traffic only; listen-client-urls then serve gRPC only.", config.listen_client_http_urls = urls),
     set!(MEMBER, "heartbeat-interval", Number, "100", "Time between heartbeats of the leader, in milliseconds.", config.heartbeat_interval_ms = uint),
     set!(MEMBER, "election-timeout", Number, "1000", "Time without a heartbeat after which a follower starts an election, in milliseconds. At least 5 heartbeat intervals.", config.election_timeout_ms = uint),
-    set!(MEMBER, "snapshot-count", Number, "10000", "No effect: the log is truncated as soon as the state is stored.", config.snapshot_count = or_default(10_000)),
+    accepted(MEMBER, "snapshot-count", Number, "10000", "No effect: the log is truncated as soon as the state is stored."),
     set!(MEMBER, "snapshot-catchup-entries", Number, "5000", "Log entries to retain for slow followers. A follower that lags further behind receives a snapshot.", config.snapshot_catchup_entries = uint),
     set!(MEMBER, "quota-backend-bytes", Size, "0", "Maximum size of the stored data in bytes; beyond it writes fail and the NOSPACE alarm is raised. 0: 2 GiB. Negative: no quota.", config.quota_backend_bytes = size),
     set!(MEMBER, "max-txn-ops", Number, "128", "Maximum number of operations in a transaction.", config.max_txn_ops = uint),
     set!(MEMBER, "max-request-bytes", Size, "1572864", "Maximum size of a client request in bytes; never more than 32505856.", config.max_request_bytes = size),
     set!(MEMBER, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent gRPC streams of a client connection; never more than 16384.", config.max_concurrent_streams = or_default(u32::MAX)),
-    set!(MEMBER, "grpc-keepalive-min-time", Time, "5s", "No effect: clients are not disconnected for frequent pings.", config.grpc_keepalive_min_time = parse_duration),
+    accepted(MEMBER, "grpc-keepalive-min-time", Time, "5s", "No effect: clients are not disconnected for frequent pings."),
     set!(MEMBER, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.grpc_keepalive_interval = parse_duration),
     set!(MEMBER, "grpc-keepalive-timeout", Time, "20s", "Time to wait for a ping response before the connection is closed. 0: no limit.", config.grpc_keepalive_timeout = parse_duration),
     set!(MEMBER, "socket-reuse-port", Bool, "false", "Let other processes listen on the same ports (SO_REUSEPORT).", config.socket_reuse_port = boolean),
@@ -163,8 +163,8 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
 
     set!(COMPACTION, "auto-compaction-mode", Text, "periodic", "Unit of auto-compaction-retention: 'periodic' for time, 'revision' for a number of revisions.", config.auto_compaction_mode = one_of(COMPACTION_MODES)),
     set!(COMPACTION, "auto-compaction-retention", Amount, "0", "History to retain: a duration such as 5m, a number of hours, or (mode 'revision') a number of revisions. 0: auto compaction is off.", config.auto_compaction_retention = text),
-    set!(COMPACTION, "compaction-batch-limit", Number, "1000", "No effect: compaction always runs in short steps.", config.compaction_batch_limit = batch_limit),
-    set!(COMPACTION, "compaction-sleep-interval", Time, "10ms", "No effect: compaction throttles itself.", config.compaction_sleep_interval = time_or_default(10)),
+    accepted(COMPACTION, "compaction-batch-limit", Number, "1000", "No effect: compaction always runs in short steps."),
+    accepted(COMPACTION, "compaction-sleep-interval", Time, "10ms", "No effect: compaction throttles itself."),
 
     set!(MONITORING, "listen-metrics-urls", List, "", "Comma-separated additional URLs to serve /metrics and /health on.", config.listen_metrics_urls = urls),
     set!(MONITORING, "watch-progress-notify-interval", Time, "10m", "Time between progress notifications of an idle watch that requested them. At least 100ms.", config.watch_progress_notify_interval = progress_interval),
@@ -309,11 +309,6 @@ fn or_all(value: &str) -> Parsed<Vec<String>> {
 /// Parses a duration; zero selects the default of ten minutes, and a value below the minimum is raised to it.
 fn progress_interval(value: &str) -> Parsed<Duration> {
     Ok(time_or_default(600_000)(value)?.max(WATCH_PROGRESS_INTERVAL_MIN))
-}
-
-/// Parses a number; zero or a negative number selects the default.
-fn batch_limit(value: &str) -> Parsed<usize> {
-    Ok(usize::try_from(int::<i64>(value)?).ok().filter(|limit| *limit > 0).unwrap_or(1_000))
 }
 
 pub(super) fn size_unless_zero(value: &str) -> Parsed<Option<usize>> {

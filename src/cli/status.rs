@@ -9,7 +9,6 @@ use crate::error::Result;
 
 /// A request for the status of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StatusCommand {
     /// Where to look for the cluster.
     pub cluster: ClusterSource,

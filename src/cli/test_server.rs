@@ -6,15 +6,14 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 
 use super::args::{apply, values};
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, set, text, uint};
-use super::{Action, Invocation, LogConfig};
-use crate::config::{BCRYPT_COSTS, Config, Url};
+use super::{Invocation, LogConfig};
+use crate::config::{BCRYPT_COSTS, Config, StandaloneOptions, Url};
 use crate::error::{Error, Result};
 
 const GO_HELPER: &str = include_str!("../../deploy/go/quoratetest/quoratetest.go");
 
 /// A test server to run.
-#[derive(Clone, Default)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default)]
 pub struct TestServerCommand {
     /// The number of members.
     pub members: usize,
@@ -71,7 +70,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
     let mut command = TestServerCommand { members: 1, ..TestServerCommand::default() };
     apply(matches, FLAGS, &mut command)?;
     if matches.contains_id("print-helper") {
-        return Ok(Invocation::Action(Action::Print(GO_HELPER.into())));
+        return Ok(Invocation::Print(GO_HELPER.into()));
     }
 
     // Parse the member's flags as a server's. The defaults for tests come first, so that the same flag in `flags` overrides them.
@@ -80,9 +79,14 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
     let flags: Vec<&str> = values(matches, "MEMBER_FLAGS").collect();
     let args = ["--threads=1", "--log-level=error", &cost].into_iter().chain(flags.iter().copied()).map(Into::into);
     let run = match super::parse(args, [], super::read_config_file)? {
-        Action::Run(run) => run,
-        action => return Ok(Invocation::Action(action)),
+        Invocation::Run(run) => run,
+        print @ Invocation::Print(_) => return Ok(print),
+        _ => return Err(Error::Config("only the flags of a member may follow `--`".into())),
     };
+    if run.standalone != StandaloneOptions::default() {
+        let settings = "initial-cluster-state=auto, restore, the root password and the settings of backups";
+        return Err(Error::Config(format!("{settings} are available only to a standalone member of the binary")));
+    }
 
     // The names of the member's flags that were given, without dashes and values.
     let named = flags.iter().filter(|flag| flag.starts_with('-')).filter_map(|flag| flag.trim_start_matches('-').split('=').next());
@@ -153,7 +157,7 @@ mod tests {
 
     fn parsed(flags: &str) -> (Vec<String>, Vec<String>) {
         let args = ["test-server"].into_iter().chain(flags.split_whitespace()).map(Into::into);
-        let Ok(Invocation::TestServer(command)) = crate::cli::parse_invocation(args, [], |_| unreachable!()) else { panic!("{flags}") };
+        let Ok(Invocation::TestServer(command)) = crate::cli::parse(args, [], |_| unreachable!()) else { panic!("{flags}") };
         (command.addresses.iter().map(ToString::to_string).collect(), command.warnings)
     }
 

@@ -68,17 +68,18 @@ fn run_case(case: &str) -> String {
         _ => Err(io::Error::new(io::ErrorKind::NotFound, "no such file")),
     };
     let outcome = match parse(args, env, read) {
-        Ok(Action::Print(text)) => format!("prints: {}", text.lines().next().unwrap_or_default()),
-        Ok(Action::PrintLog(print)) => format!("{print:?}"),
-        Ok(Action::Backup(command)) => format!("{command:?}"),
-        Ok(Action::Restore(command)) => format!("{command:?}"),
-        Ok(Action::Run(run)) => {
+        Ok(Invocation::Print(text)) => format!("prints: {}", text.lines().next().unwrap_or_default()),
+        Ok(Invocation::PrintLog(print)) => format!("{print:?}"),
+        Ok(Invocation::Backup(command)) => format!("{command:?}"),
+        Ok(Invocation::Restore(command)) => format!("{command:?}"),
+        Ok(Invocation::Run(run)) => {
             let mut lines = differences(&run.config, &ServerSettings::default().config);
             lines.extend(differences(&run.log, &LogConfig::default()).into_iter().map(|line| format!("log {line}")));
             let kind = |note: &Note| if note.is_warning { "warning" } else { "info" };
             lines.extend(run.notes.iter().map(|note| format!("{}: {}", kind(note), note.text)));
             if lines.is_empty() { "all default".to_owned() } else { lines.join("\n") }
         }
+        Ok(other) => panic!("no script expects {other:?}"),
         Err(error) => format!("error: {error}"),
     };
     format!("{given}\n---\n{outcome}")
@@ -135,7 +136,7 @@ fn all_commands_are_well_defined() {
 }
 
 fn invocation(line: &str) -> Result<Invocation> {
-    parse_invocation(words(line).into_iter().map(Into::into), [], |_| unreachable!())
+    parse(words(line).into_iter().map(Into::into), [], |_| unreachable!())
 }
 
 #[test]
@@ -148,7 +149,7 @@ fn node_flags_may_come_anywhere_but_only_with_their_command() {
         ("node list --json", NodeCommand::List { json: true }),
         ("node --json list", NodeCommand::List { json: true }),
         ("node credentials list --json", NodeCommand::ListCredentials { json: true }),
-        ("node credentials ./list", NodeCommand::Credentials("./list".into())),
+        ("node credentials ./list", NodeCommand::IssueCredentials { dir: "./list".into(), options: Default::default() }),
         ("node grow a b", NodeCommand::Grow(vec!["a".into(), "b".into()])),
     ] {
         assert!(matches!(invocation(line), Ok(Invocation::Node(command)) if command == expected), "{line}");
@@ -208,7 +209,7 @@ fn parse_refuses_commands_of_the_binary() {
 
 #[test]
 fn manual_page_has_a_section_for_each_runnable_command() {
-    let Ok(Invocation::Action(Action::Print(page))) = invocation("man") else { panic!("not a text") };
+    let Ok(Invocation::Print(page)) = invocation("man") else { panic!("not a text") };
     let sections: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix(".SH ")).collect();
     for title in ["NAME", "SYNOPSIS", "OPTIONS", "QUORATE STATUS", "QUORATE BACKUP SAVE", "QUORATE NODE LIST", "SEE ALSO"] {
         assert_eq!(sections.iter().filter(|section| **section == title).count(), 1, "{title} in {sections:?}");
@@ -229,13 +230,13 @@ fn file_value_of_the_wrong_type_names_the_expected_form() {
         assert!(error.contains(expected), "{text}: {error}");
     }
 
-    let Ok(Action::Run(run)) = parse_file("quota-backend-bytes: 512Mi") else { panic!("not a server") };
+    let Ok(Invocation::Run(run)) = parse_file("quota-backend-bytes: 512Mi") else { panic!("not a server") };
     assert_eq!(run.config.quota_backend_bytes, 512 << 20);
 }
 
 #[test]
 fn negative_retention_turns_compaction_off() {
-    let Ok(Invocation::Action(Action::Run(run))) = invocation("--auto-compaction-retention=-5m") else { panic!("not a server") };
+    let Ok(Invocation::Run(run)) = invocation("--auto-compaction-retention=-5m") else { panic!("not a server") };
     assert_eq!(run.config.auto_compaction().unwrap(), None);
     assert!(run.notes.iter().any(|note| note.is_warning && note.text.starts_with("auto-compaction-retention is")));
 }
@@ -243,8 +244,8 @@ fn negative_retention_turns_compaction_off() {
 #[test]
 fn root_password_applies_beside_a_configuration_file_and_is_not_shown() {
     let env = [("ETCD_ROOT_PASSWORD".into(), "hunter2".into())];
-    let parsed = parse_invocation(["--config-file=x".into()], env, |_| Ok(b"name: a".to_vec()));
-    let Ok(Invocation::Action(Action::Run(run))) = parsed else { panic!("not a server") };
+    let parsed = parse(["--config-file=x".into()], env, |_| Ok("name: a".into()));
+    let Ok(Invocation::Run(run)) = parsed else { panic!("not a server") };
     assert!(!format!("{run:?}").contains("hunter2"));
     assert_eq!(run.standalone.root_password.unwrap().0, "hunter2");
 }
@@ -265,7 +266,7 @@ fn completions_offer_only_flags_that_have_an_effect() {
 fn non_utf8_text_is_rejected() {
     use std::os::unix::ffi::OsStringExt;
     let bad = || OsString::from_vec(b"--name=\xff".to_vec());
-    let no_file = |_: &Path| -> io::Result<Vec<u8>> { unreachable!() };
+    let no_file = |_: &Path| -> io::Result<String> { unreachable!() };
     assert!(parse([bad()], [], no_file).unwrap_err().to_string().contains("is not UTF-8"));
     let error = parse([], [("ETCD_NAME".into(), bad())], no_file).unwrap_err().to_string();
     assert!(error.contains("ETCD_NAME"), "{error}");
@@ -306,7 +307,7 @@ proptest! {
             args.push("--config-file=f".into());
         }
         let env = vars.into_iter().map(|(name, value)| (name.into(), value.into()));
-        if let Ok(Action::Run(run)) = parse(args, env, |_| file.ok_or_else(|| io::ErrorKind::NotFound.into())) {
+        if let Ok(Invocation::Run(run)) = parse(args, env, |_| file.ok_or_else(|| io::ErrorKind::NotFound.into())) {
             prop_assert!(run.config.validate().is_ok());
         }
     }

@@ -4,7 +4,6 @@ use crate::error::{Error, Result};
 
 /// The settings of etcd's distributed tracing flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TracingConfig {
     /// Whether spans are exported.
     pub is_enabled: bool,

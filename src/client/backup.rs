@@ -17,7 +17,7 @@ impl Client {
     /// format (or in etcd's format if the cluster is etcd). A backup blocks compaction, so read its chunks promptly or drop it.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn backup(&self) -> Result<Backup> {
         let chunks = match self.backend.target() {
             Target::InProcess(local) => async { local.upgrade()?.backup().await }.await.map_err(|err| self.backend.member_error(err))?,
@@ -30,7 +30,7 @@ impl Client {
     /// thread that polls the future; use a separate thread for a slow writer.
     ///
     /// # Errors
-    /// As [`get`](Self::get), and `Io` if the writer fails; then the written data is not a backup.
+    /// As [`Key::get`](super::Key::get), and `Io` if the writer fails; then the written data is not a backup.
     pub async fn backup_to(&self, writer: &mut impl io::Write) -> Result<u64> {
         let io_error = |err| Error::io("write", "the backup", err);
         let mut backup = self.backup().await?;

@@ -1,7 +1,5 @@
 //! Creates remote clients, and derives clients with another user or a namespace.
 
-use bytes::Bytes;
-
 use super::Client;
 use super::backend::{ClientBackend, Target};
 use super::in_process::Identity;
@@ -98,8 +96,8 @@ impl Client {
     /// # })
     /// # }
     /// ```
-    pub fn namespaced(&self, prefix: impl Into<Bytes>) -> Client {
-        Client { namespace: Namespace::within(self.namespace.as_ref(), prefix.into()), ..self.clone() }
+    pub fn namespaced(&self, prefix: impl AsRef<[u8]>) -> Client {
+        Client { namespace: Namespace::within(self.namespace.as_ref(), super::requests::copied(prefix)), ..self.clone() }
     }
 
     /// Returns the endpoint of the current connection, or `None` if the client is in process or is not connected.

@@ -9,6 +9,7 @@ use tokio::sync::Mutex;
 use super::events::{EventKind, WatchEvent, WatchMessage};
 use super::in_flight::InFlight;
 use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
+use super::requests::copied;
 use super::session::Session;
 use super::streamed::{ItemSource, Streamed, impl_stream};
 use super::watch::Watcher;
@@ -26,8 +27,8 @@ pub struct Election {
 
 impl Session {
     /// Returns the election with the given name.
-    pub fn election(&self, name: impl Into<Bytes>) -> Election {
-        Election { session: self.clone(), name: name.into() }
+    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
+        Election { session: self.clone(), name: copied(name) }
     }
 }
 
@@ -60,9 +61,9 @@ impl Election {
     /// # })
     /// # }
     /// ```
-    pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Leadership> {
+    pub async fn campaign(&self, value: impl AsRef<[u8]>) -> Result<Leadership> {
         SessionQueue::new(&self.session, &self.name)
-            .lead(Some(value.into()))
+            .lead(Some(copied(value)))
             .await
             .map(|entry| Leadership { entry, proclaiming: Arc::default() })
     }
@@ -108,10 +109,10 @@ impl Leadership {
     ///
     /// # Errors
     /// `SessionLost` if this is no longer the leader; else as [`Client::txn`].
-    pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<()> {
+    pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<()> {
         let own = self.entry.own.clone();
         let proclaiming = self.proclaiming.clone();
-        let value = value.into();
+        let value = copied(value);
         let proclaim = async move {
             let _turn = proclaiming.lock().await;
             own.put(value).await.map(drop)
@@ -135,15 +136,15 @@ impl Client {
     /// Returns the key and value of an election's leader, or `None` if there is no leader.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn leader_of(&self, election: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         Ok(head_of(self, election.as_ref()).await?.0)
     }
 
     /// Observes the leaders of an election and the values that they proclaim.
-    pub fn observe(&self, election: impl Into<Bytes>) -> Observer {
+    pub fn observe(&self, election: impl AsRef<[u8]>) -> Observer {
         let client = self.clone();
-        let name = election.into();
+        let name = copied(election);
         let events = VecDeque::new();
         let state = ObserverState { client, name, read: InFlight::default(), watcher: None, has_leader: false, events, last: None };
         Observer(Streamed::new(self.backend.timers().clone(), state))
@@ -177,7 +178,7 @@ impl Observer {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// As [`Client::get`] and [`Watcher::next`]. After an error, the next call pauses for up to a second and continues; values that were
+    /// As [`Key::get`](super::Key::get) and [`Watcher::next`]. After an error, the next call pauses for up to a second and continues; values that were
     /// replaced meanwhile may be skipped.
     pub async fn next(&mut self) -> Result<KeyValue> {
         self.0.next().await?.ok_or(Error::Stopped)

@@ -1,11 +1,8 @@
 //! The calls of etcd's KV and Watch services. They apply the client's namespace, and its *gate*: a node's switch that fails calls at once
 //! while the store cannot serve them. Writes pass the gate in `check_writable`, and linearizable reads in `Gate::read`.
 
-use bytes::Bytes;
-
 use super::Client;
 use super::backend::ClientBackend;
-use super::events::decode;
 use super::gate::{self, Gate};
 use super::resume::{Cursor, SeenHistory};
 use super::watch::Watcher;
@@ -18,38 +15,14 @@ use crate::proto::etcdserverpb::{
 
 /// # etcd's requests
 impl Client {
-    /// Puts a key. For borrowed data, use [`key`](Self::key).
+    /// As [`Key::put`](super::Key::put), with all options of a request.
     ///
     /// # Errors
-    /// etcd's errors as [`Error::Apply`](crate::Error::Apply). These errors leave the outcome open:
-    /// - The kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown): the key may have been written, or may be written later.
-    /// - `NoSpace`, if the server is etcd itself: etcd applies the write that exceeds its quota.
-    /// - The kinds `Corrupt` and `Other`.
-    ///
-    /// After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was not
-    /// executed.
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<PutResponse> {
-        self.put_with(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await
-    }
-
-    /// As [`put`](Self::put), with all options of a request.
-    ///
-    /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`Key::put`](super::Key::put).
     pub async fn put_with(&self, request: PutRequest) -> Result<PutResponse> {
         self.check_writable().await?;
         let Some(namespace) = &self.namespace else { return self.backend.put(request).await };
         namespace.strip_put(self.backend.put(namespace.put(request)?).await?)
-    }
-
-    /// Reads a key; `None` if it does not exist. The read is linearizable: it sees every write that was acknowledged before.
-    /// For a borrowed key, use [`key`](Self::key).
-    ///
-    /// # Errors
-    /// etcd's errors as [`Error::Apply`](crate::Error::Apply).
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>> {
-        let response = self.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await?;
-        response.kvs.first().map(decode).transpose()
     }
 
     /// Reads keys. The response contains [`EncodedKv`](crate::proto::EncodedKv)s; `decode` them.
@@ -103,19 +76,10 @@ impl Client {
         }
     }
 
-    /// Deletes a key, and returns whether it existed. For a borrowed key, use [`key`](Self::key).
-    ///
-    /// # Errors
-    /// As [`put`](Self::put).
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool> {
-        let response = self.delete_with(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }).await?;
-        Ok(response.deleted > 0)
-    }
-
     /// Deletes keys.
     ///
     /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`Key::put`](super::Key::put).
     pub async fn delete_with(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         self.check_writable().await?;
         let Some(namespace) = &self.namespace else { return self.backend.delete_range(request).await };
@@ -125,7 +89,7 @@ impl Client {
     /// Executes one of two lists of operations, depending on comparisons, as one atomic transaction.
     ///
     /// # Errors
-    /// As [`put`](Self::put). After an error that leaves the outcome open, including `NoSpace` from an etcd server, either all or none of
+    /// As [`Key::put`](super::Key::put). After an error that leaves the outcome open, including `NoSpace` from an etcd server, either all or none of
     /// the operations were executed. After any other error, no operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
@@ -152,7 +116,7 @@ impl Client {
     /// Removes the history before a revision, that is, every version of a key that was no longer current at that revision.
     ///
     /// # Errors
-    /// As [`put`](Self::put); `Compacted` for a revision that was compacted before, `FutureRevision` for one that does not exist yet.
+    /// As [`Key::put`](super::Key::put); `Compacted` for a revision that was compacted before, `FutureRevision` for one that does not exist yet.
     pub async fn compact(&self, revision: i64) -> Result<CompactionResponse> {
         self.compact_with(CompactionRequest { revision, physical: false }).await
     }

@@ -23,7 +23,7 @@ impl Client {
     /// Grants a lease of `ttl` seconds. If `id` is 0, the server chooses the ID.
     ///
     /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`Key::put`](super::Key::put).
     pub async fn lease_grant(&self, id: i64, ttl: i64) -> Result<LeaseGrantResponse> {
         self.check_writable().await?;
         self.backend.lease_grant(LeaseGrantRequest { id, ttl }).await
@@ -32,7 +32,7 @@ impl Client {
     /// Revokes a lease, which deletes its keys.
     ///
     /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`Key::put`](super::Key::put).
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse> {
         self.backend.lease_revoke(LeaseRevokeRequest { id }).await
     }
@@ -51,7 +51,7 @@ impl Client {
     /// Returns the granted and the remaining TTL of a lease in seconds, and its keys; `None` if the lease does not exist.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
         let found = self.linearizable(self.backend.lease_time_to_live(id)).await?;
         Ok(match &self.namespace {
@@ -63,7 +63,7 @@ impl Client {
     /// The IDs of all leases, sorted by expiry.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn leases(&self) -> Result<Vec<i64>> {
         self.linearizable(self.backend.leases()).await
     }

@@ -8,7 +8,7 @@ use super::in_flight::{ErrorPause, InFlight};
 use super::resume::SeenHistory;
 use super::streamed::{ItemSource, Streamed, impl_stream};
 use super::watch::Watcher;
-use super::{Client, Result, first_key, key_after, prefix_range, revision_of};
+use super::{Client, Result, first_key, key_after, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -129,39 +129,7 @@ impl Client {
         Ok(Pages { client: self.clone(), request, is_sized, revision, read: InFlight::default(), pause: ErrorPause::default() })
     }
 
-    /// All keys with a prefix, and their values, at one revision. An empty prefix means all keys.
-    ///
-    /// The keys are read in pages; the listing restarts if its revision is compacted in the meantime.
-    ///
-    /// # Errors
-    /// As [`range`](Self::range).
-    ///
-    /// ```
-    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-    /// # let dir = tempfile::tempdir()?;
-    /// # let mut config = quorate::Config::default();
-    /// # config.data_dir = Some(dir.path().into());
-    /// # config.listen_client_urls.clear();
-    /// # config.listen_peer_urls.clear();
-    /// # let server = quorate::Server::start(config).await?;
-    /// # let client = server.client();
-    /// client.put("volumes/a", "1").await?;
-    /// client.put("volumes/b", "2").await?;
-    /// client.put("nodes/x", "3").await?;
-    /// let volumes = client.list("volumes/").await?;
-    /// assert_eq!((volumes.kvs.len(), volumes.revision), (2, 4));
-    /// # server.shutdown().await?;
-    /// # Ok(())
-    /// # })
-    /// # }
-    /// ```
-    pub async fn list(&self, prefix: impl Into<Bytes>) -> Result<Listing> {
-        let (key, range_end) = prefix_range(prefix.into());
-        self.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await
-    }
-
-    async fn list_range(&self, request: RangeRequest) -> Result<Listing> {
+    pub(super) async fn list_range(&self, request: RangeRequest) -> Result<Listing> {
         let mut tries = 1;
         loop {
             match self.list_once(request.clone()).await {
@@ -180,19 +148,13 @@ impl Client {
         Ok(Listing { revision: pages.revision(), kvs })
     }
 
-    /// Lists the keys with a prefix, and then watches them; see [`ListWatch`].
-    pub fn list_then_watch(&self, prefix: impl Into<Bytes>) -> ListWatch {
-        let (key, range_end) = prefix_range(prefix.into());
-        self.list_then_watch_with(WatchCreateRequest { key, range_end, progress_notify: true, ..WatchCreateRequest::default() })
-    }
-
-    /// As [`list_then_watch`](Self::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
+    /// As [`Prefix::list_then_watch`](super::Prefix::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
     /// request's `start_revision` is ignored.
     pub fn list_then_watch_with(&self, request: WatchCreateRequest) -> ListWatch {
         ListWatch(Streamed::new(self.backend.timers().clone(), ListWatchState::new(self, request)))
     }
 
-    /// The updates of [`list_then_watch`](Self::list_then_watch), for a stream that has its own pause after errors.
+    /// The updates of [`Prefix::list_then_watch`](super::Prefix::list_then_watch), for a stream that has its own pause after errors.
     #[cfg(feature = "serde")]
     pub(super) fn updates(&self, prefix: Bytes) -> futures_util::stream::BoxStream<'static, Result<ListUpdate>> {
         let state = ListWatchState::new(self, WatchCreateRequest::prefix(prefix).with_progress_notify(true));
@@ -217,7 +179,7 @@ pub enum ListUpdate {
 
 /// Keys and their changes: first a [snapshot](ListUpdate::Snapshot), then all later events. If the watch needs history that was compacted,
 /// or the store was restored from a backup, there is another snapshot, and the watch continues from there. Created by
-/// [`Client::list_then_watch`]. It is also a [`Stream`](futures_util::Stream), which ends only after [`Error::Stopped`].
+/// [`Prefix::list_then_watch`](super::Prefix::list_then_watch). It is also a [`Stream`](futures_util::Stream), which ends only after [`Error::Stopped`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -232,11 +194,11 @@ pub enum ListUpdate {
 /// use quorate::client::{EventKind, ListUpdate};
 /// use std::collections::BTreeMap;
 ///
-/// client.put("volumes/a", "1").await?;
-/// let mut updates = client.list_then_watch("volumes/");
+/// client.key("volumes/a").put("1").await?;
+/// let mut updates = client.prefix("volumes/").list_then_watch();
 /// let mut volumes = BTreeMap::new();
-/// client.put("volumes/b", "2").await?;
-/// client.delete("volumes/a").await?;
+/// client.key("volumes/b").put("2").await?;
+/// client.key("volumes/a").delete().await?;
 /// while volumes.len() != 1 || volumes.contains_key("volumes/a".as_bytes()) {
 ///     match updates.next().await? {
 ///         ListUpdate::Snapshot(listing) => volumes = listing.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect(),

@@ -15,7 +15,7 @@ impl Client {
     /// Reads, raises or disarms alarms.
     ///
     /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`Key::put`](super::Key::put).
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
         self.backend.alarm(request).await
     }
@@ -23,7 +23,7 @@ impl Client {
     /// The raised alarms.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn alarm_list(&self) -> Result<Vec<AlarmMember>> {
         Ok(self.linearizable(self.alarm(AlarmRequest { action: AlarmAction::Get as i32, ..AlarmRequest::default() })).await?.alarms)
     }
@@ -32,7 +32,7 @@ impl Client {
     /// alarms.
     ///
     /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`Key::put`](super::Key::put).
     pub async fn alarm_disarm(&self, alarm: AlarmMember) -> Result<Vec<AlarmMember>> {
         let alarms = if alarm == AlarmMember::default() { self.alarm_list().await? } else { vec![alarm] };
         let mut disarmed = Vec::new();
@@ -46,7 +46,7 @@ impl Client {
     /// The members of the cluster, sorted by ID.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn member_list(&self) -> Result<Vec<Member>> {
         self.linearizable(self.backend.member_list()).await
     }
@@ -55,7 +55,7 @@ impl Client {
     /// bytes. It involves no other member, so it works without a leader.
     ///
     /// # Errors
-    /// As [`get`](Self::get).
+    /// As [`Key::get`](super::Key::get).
     pub async fn member_status(&self) -> Result<StatusResponse> {
         self.backend.member_status().await
     }

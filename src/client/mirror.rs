@@ -182,7 +182,7 @@ impl Client {
     /// The new mirror is [confirmed](MirrorRead::confirmed), unless it reads a member that has no quorum.
     ///
     /// # Errors
-    /// As [`list`](Self::list); `MirrorTooLarge`.
+    /// As [`Prefix::list`](super::Prefix::list); `MirrorTooLarge`.
     pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror> {
         self.mirror_with([prefix], crate::config::MIRROR_BYTES_MAX).await
     }

@@ -15,7 +15,7 @@ use super::namespace::Namespace;
 use super::{Changes, Client, Committed, ListUpdate, Mirror, MirrorRead, MirrorView, Transaction, WatchEvent, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
-use crate::proto::etcdserverpb::Compare;
+use crate::proto::etcdserverpb::{Compare, PutRequest};
 use crate::util::log_limiter::LogLimiter;
 
 mod equality;
@@ -141,12 +141,12 @@ impl<T: DeserializeOwned, S> Records<T, S> {
 impl<T: Serialize + DeserializeOwned> Records<T> {
     /// Reads a record, linearizably.
     pub async fn get(&self, name: &str) -> Result<Option<Record<T>>> {
-        self.decode_found(self.source.get(self.key(name)).await?)
+        self.decode_found(self.source.key(self.key(name)).get().await?)
     }
 
     /// All valid records at one revision, sorted by name.
     pub async fn list(&self) -> Result<Vec<Record<T>>> {
-        Ok(self.decode_valid(&self.source.list(self.prefix.clone()).await?.kvs))
+        Ok(self.decode_valid(&self.source.prefix(&self.prefix).list().await?.kvs))
     }
 
     /// The records, and then their changes.
@@ -159,12 +159,13 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
 
     /// Writes a record, and returns the revision.
     pub async fn put(&self, name: &str, value: &T) -> Result<i64> {
-        Ok(revision_of(&self.source.put(self.key(name), self.encode(name, value)?).await?.header))
+        let request = PutRequest { key: self.key(name).into(), value: self.encode(name, value)?, ..PutRequest::default() };
+        Ok(revision_of(&self.source.put_with(request).await?.header))
     }
 
     /// Deletes a record, and returns whether it existed.
     pub async fn delete(&self, name: &str) -> Result<bool> {
-        self.source.delete(self.key(name)).await
+        self.source.key(self.key(name)).delete().await
     }
 
     /// Writes a record unless it exists, and returns whether this call created it. If a response is lost, the outcome is determined as in
@@ -176,7 +177,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         self.source.update_with(self.key(name).into(), |old| Ok((Some(old.map_or(&new, |kv| &kv.value).clone()), old.is_none()))).await
     }
 
-    /// As [`Client::update`]. If `change` returns an equal value, nothing is written, so fields that `T` does not know are kept. Otherwise
+    /// As [`Key::update`](super::Key::update). If `change` returns an equal value, nothing is written, so fields that `T` does not know are kept. Otherwise
     /// they are lost, unless `T` collects them with `#[serde(flatten)]`. Values are compared as JSON; the order of a `HashMap` or a
     /// `HashSet` does not count.
     pub async fn update(&self, name: &str, mut change: impl FnMut(Option<T>) -> Option<T>) -> Result<Committed<Option<T>>> {

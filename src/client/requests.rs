@@ -136,13 +136,13 @@ operations!(RangeRequest => RequestRange, PutRequest => RequestPut, DeleteRangeR
 
 impl Compare {
     /// A condition that the key was created at this revision; 0 means that it does not exist.
-    pub fn create_revision_is(key: impl Into<Bytes>, revision: i64) -> Compare {
-        Compare::equal(key.into(), CompareTarget::Create, TargetUnion::CreateRevision(revision))
+    pub fn create_revision_is(key: impl AsRef<[u8]>, revision: i64) -> Compare {
+        Compare::equal(copied(key), CompareTarget::Create, TargetUnion::CreateRevision(revision))
     }
 
     /// A condition that the key was last modified at this revision; 0 means that it does not exist.
-    pub fn mod_revision_is(key: impl Into<Bytes>, revision: i64) -> Compare {
-        Compare::equal(key.into(), CompareTarget::Mod, TargetUnion::ModRevision(revision))
+    pub fn mod_revision_is(key: impl AsRef<[u8]>, revision: i64) -> Compare {
+        Compare::equal(copied(key), CompareTarget::Mod, TargetUnion::ModRevision(revision))
     }
 
     /// A condition that the key has not changed since it was read.

@@ -139,7 +139,7 @@ impl Client {
     /// Grants a lease of `ttl` seconds and keeps renewing it. Servers raise a shorter TTL to their minimum (2 s by default).
     ///
     /// # Errors
-    /// As [`put`](Self::put). If the outcome is unknown, a lease may have been granted; it then expires unused.
+    /// As [`Key::put`](super::Key::put). If the outcome is unknown, a lease may have been granted; it then expires unused.
     pub async fn session(&self, ttl: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let granted = self.lease_grant(0, ttl).await?;
@@ -157,7 +157,7 @@ impl Client {
         // member or a restore. After a restore, a linearizable read of any key ends the epoch now; the read's result does not matter.
         // Without that read, the new session would begin in the old epoch, and be lost at once.
         if self.backend.epochs().is_in_doubt() {
-            let _ = self.get("health").await;
+            let _ = self.key("health").get().await;
         }
         self.start_session(lease, ttl, sent).await
     }
@@ -307,7 +307,7 @@ impl Session {
         let client = self.client();
         let put = PutRequest { key: key.clone(), value, lease: self.lease(), ..PutRequest::default() };
         loop {
-            let stored = self.retry(|| client.get(key.clone())).await?;
+            let stored = self.retry(|| client.key(key).get()).await?;
             if !condition(stored.as_ref()) {
                 return Ok(None);
             }

@@ -153,24 +153,7 @@ impl Client {
         }
     }
 
-    /// Replaces a key's value with the result of `change`, in a [transaction](Self::transact), and returns the new value. `None` stands for
-    /// a missing key, so `change` can also create and delete it. The key keeps its lease. An unchanged value is not written.
-    ///
-    /// # Errors
-    /// As [`transact`](Self::transact).
-    pub async fn update(
-        &self,
-        key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Option<&[u8]>) -> Option<Vec<u8>>,
-    ) -> Result<Committed<Option<Bytes>>> {
-        let change = |old: Option<&KeyValue>| {
-            let new = change(old.map(|kv| &kv.value[..])).map(Bytes::from);
-            Ok((new.clone(), new))
-        };
-        self.update_with(copied(key), change).await
-    }
-
-    /// As [`update`](Self::update). `change` returns the new value, and the caller's result.
+    /// As [`Key::update`](super::Key::update). `change` returns the new value, and the caller's result.
     pub(super) async fn update_with<T>(
         &self,
         key: Bytes,
@@ -289,7 +272,7 @@ impl Client {
     /// no fence. Returns its revision if it was applied, `NoSpace` if it was not, and `OutcomeUnknown` if the search fails.
     async fn settle_without_space(&self, id: &str, read_at: i64) -> Result<i64> {
         let find = async {
-            match self.get(MARKER).await?.filter(|marker| marker.mod_revision > read_at) {
+            match self.key(MARKER).get().await?.filter(|marker| marker.mod_revision > read_at) {
                 Some(marker) => self.find_marker(id, read_at, marker.mod_revision).await,
                 None => Ok(None),
             }
@@ -352,7 +335,7 @@ impl Transaction {
     /// returned `create_revision`, `mod_revision` and `version` are 0.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// As [`Key::get`](super::Key::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let attempt = &*self.0;
         let key = copied(key);
@@ -374,7 +357,7 @@ impl Transaction {
     /// the commit. The prefix and each of its keys count against the limit of 127 keys read.
     ///
     /// # Errors
-    /// As [`Client::list`].
+    /// As [`Prefix::list`](super::Prefix::list).
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
         let attempt = &*self.0;
         let prefix = copied(prefix);

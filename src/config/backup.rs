@@ -20,7 +20,7 @@ use crate::util::progress::Progress;
 use crate::util::timetable::Timetable;
 
 /// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer delay.
-pub const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The valid intervals of continuous backups.
 const CONTINUOUS_INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
@@ -58,7 +58,7 @@ pub struct BackupConfig {
     /// seconds first, a name such as `@daily`, or an interval such as `@every 12h`. Times are in UTC. With `None`, backups are made only on
     /// demand. Default: `None`.
     pub schedule: Option<String>,
-    /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most [`JITTER_MAX`]. Default: 5 s.
+    /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most a day. Default: 5 s.
     pub jitter: Duration,
     /// The number of backups to keep; 0 keeps all. Older backups of the same [timeline](crate::backup#timelines) are removed once a new
     /// backup has been verified. Default: 5.

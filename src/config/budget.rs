@@ -21,7 +21,7 @@ use crate::budget::memory::{CONNECTION_BYTES, Ceiling, ClientMemory};
 use crate::error::Result;
 
 /// Minimum of `memory_limit`: 128 MiB. [`Config::validate`] rejects a lower limit, which would leave next to nothing for keys and clients.
-pub const MEMORY_LIMIT_MIN: usize = 128 << 20;
+pub(crate) const MEMORY_LIMIT_MIN: usize = 128 << 20;
 
 /// `memory_limit` must be at least this multiple of `max_request_bytes`, because a request is copied into the log, the state and events.
 const REQUESTS_PER_LIMIT: usize = 32;

@@ -107,12 +107,7 @@ impl Config {
             let expected = format!("it must be at most {ELECTION_TIMEOUT_MS_MAX} ms");
             return Err(invalid("election-timeout", format!("{election} ms"), expected));
         }
-        for (setting, is_zero) in [
-            ("snapshot-count", self.snapshot_count == 0),
-            ("max-txn-ops", self.max_txn_ops == 0),
-            ("max-concurrent-streams", self.max_concurrent_streams == 0),
-            ("compaction-batch-limit", self.compaction_batch_limit == 0),
-        ] {
+        for (setting, is_zero) in [("max-txn-ops", self.max_txn_ops == 0), ("max-concurrent-streams", self.max_concurrent_streams == 0)] {
             if is_zero {
                 return Err(invalid(setting, 0, "it must be at least 1"));
             }

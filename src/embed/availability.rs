@@ -26,18 +26,18 @@ use crate::telemetry::status::unix_ms;
 use crate::util::stopwatch::Stopwatch;
 
 /// The store counts as read-only after this long without a good probe.
-pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Good probes in a row after which the store counts as writable again.
-pub const RECOVERED: u32 = 3;
+pub(super) const RECOVERED: u32 = 3;
 
 /// How often the store is probed.
-pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a probe.
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The 99th-percentile latency above which a server counts as slow.
-pub const SLOW: Duration = Duration::from_millis(10);
+pub(super) const SLOW: Duration = Duration::from_millis(10);
 
 /// The reason that is reported before the first probe.
 const NOT_PROBED: &str = "the store was not probed yet";

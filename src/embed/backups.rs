@@ -172,7 +172,7 @@ mod tests {
     async fn followers_and_clients_miss_backups_only_in_a_shared_store() {
         let home = tempfile::tempdir().unwrap();
         let server = start_server(home.path()).await;
-        server.client().put("a", "1").await.unwrap();
+        server.client().key("a").put("1").await.unwrap();
         let start = |dir: &str, schedule: &str, leads: Option<bool>| {
             let mut wanted = BackupConfig::new(home.path().join(dir));
             wanted.schedule = Some(schedule.into());
@@ -231,7 +231,7 @@ mod tests {
     async fn leader_makes_scheduled_backups() {
         let home = tempfile::tempdir().unwrap();
         let server = start_server(home.path()).await;
-        server.client().put("a", "1").await.unwrap();
+        server.client().key("a").put("1").await.unwrap();
         // A file prevents the directory from being created.
         let away = home.path().join("away");
         std::fs::write(&away, "").unwrap();

@@ -79,9 +79,8 @@ mod entries;
 mod greetings;
 mod locked_dir;
 pub(crate) mod node_dir;
-// Public in earlier releases. Hosts need only `Role`, which `embed` re-exports.
-#[doc(hidden)]
-pub mod paxos;
+#[allow(missing_docs, reason = "public only through `internals`")]
+pub(crate) mod paxos;
 pub(crate) mod record_file;
 pub(crate) mod records;
 mod report;

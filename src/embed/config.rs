@@ -65,7 +65,7 @@ const REVISIONS_KEPT: &str = "1000";
 pub(super) const PROMOTE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set. A server and its machine must have time to restart.
-pub const REPLACE_AFTER_MIN: Duration = Duration::from_secs(30);
+const REPLACE_AFTER_MIN: Duration = Duration::from_secs(30);
 
 /// The default of [`EmbedConfig::bootstrap_delay`]: enough for a server to notice a dead connection, and to poll the new node.
 const BOOTSTRAP_DELAY: Duration = Duration::from_secs(4);
@@ -96,6 +96,8 @@ pub enum Servers {
     One,
     /// Three.
     Three,
+    /// Five.
+    Five,
 }
 
 /// Whether nodes without certificate files get certificates from the cluster's own CA. This requires a [token](EmbedConfig::token).
@@ -122,11 +124,8 @@ pub struct EmbedConfig {
     pub addr: Vec<Url>,
     /// The nodes that may bootstrap the cluster, `host[:port]`.
     pub join: Vec<String>,
-    /// How many servers the cluster should have, unless `server_count` is set. Prefer `server_count`, which also allows five.
+    /// How many servers the cluster should have.
     pub servers: Servers,
-    /// The number of servers: 1, 3 or 5. If `None`, `servers` applies, whose default is three if `join` names three machines or more, and
-    /// otherwise one.
-    pub server_count: Option<usize>,
     /// Whether the node may take part in bootstrapping an empty cluster. Otherwise it waits for an existing one, or
     /// [restores](Self::auto_restore) one.
     pub bootstrap: bool,
@@ -172,7 +171,7 @@ pub struct EmbedConfig {
     /// [`membership`](super::membership). The leader's value applies.
     pub promote_timeout: Duration,
     /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). If `None`, servers
-    /// are replaced only by operators. Three minutes is a good value. Less than [`REPLACE_AFTER_MIN`] is only for tests, because a server
+    /// are replaced only by operators. Three minutes is a good value. Less than 30 s is only for tests, because a server
     /// that restarts would be replaced.
     ///
     /// Set it on all nodes. On a server it sets the delay while that server leads. On a client it gives consent to an automatic promotion:
@@ -232,7 +231,6 @@ impl Default for EmbedConfig {
             addr: Vec::new(),
             join: Vec::new(),
             servers: Servers::Auto,
-            server_count: None,
             bootstrap: true,
             bootstrap_delay: BOOTSTRAP_DELAY,
             zone: String::new(),
@@ -458,7 +456,6 @@ impl EmbedConfig {
         self.join = join;
 
         match self.founders() {
-            servers if ![1, 3, 5].contains(&servers) => return invalid(format!("KV_SERVERS is {servers}; it must be 1, 3, 5 or auto")),
             // A DNS name may stand for several machines, so a list with a name may have fewer entries than servers.
             servers if servers > self.join.len() && !self.join.iter().any(|entry| host::may_name_several(entry)) => {
                 let hint = format!("name {servers} or more, or a DNS name with a record for each node");
@@ -575,16 +572,17 @@ impl EmbedConfig {
 
     /// Whether the number of servers follows from the number of machines in `JOIN`.
     pub(super) fn has_auto_servers(&self) -> bool {
-        self.server_count.is_none() && self.servers == Servers::Auto
+        self.servers == Servers::Auto
     }
 
     /// How many servers the cluster should have, if `JOIN` names this many machines.
     pub(super) fn servers_for(&self, machines: usize) -> usize {
-        self.server_count.unwrap_or(match self.servers {
+        match self.servers {
             Servers::One => 1,
             Servers::Auto if machines < 3 => 1,
             Servers::Three | Servers::Auto => 3,
-        })
+            Servers::Five => 5,
+        }
     }
 
     /// Returns this node's configured address, or else the source address from which the node would send to the first IP address in the

@@ -27,6 +27,8 @@
 //! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout). The node then remains a client, as do any nodes that were
 //! promoted in the same change.
 //!
+//! Eligibility is checked before anything is changed; [`Error::Ineligible`] lists the reasons for a refusal.
+//!
 //! # Automatic changes
 //! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once a server has been
 //! silent or missing for that long. Even without that setting, the leader promotes a node that appears on the machine of a silent server.
@@ -35,28 +37,6 @@
 //! The cluster aims for a target number of servers, at first `KV_SERVERS`. Growing raises the target. Removing a live server lowers it if
 //! an odd number of servers remains, but never below an explicit `KV_SERVERS`. Servers beyond the target are not replaced: one that is
 //! [drained](super::Node::drain), or has been silent for `replace_after`, is only removed.
-//!
-//! # Which nodes are eligible
-//! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
-//!
-//! | reason | |
-//! |---|---|
-//! | `Unreachable` | the node to be promoted does not respond to the server that checks it |
-//! | `NoCluster`, `OtherCluster` | the node belongs to no cluster yet, or to another cluster |
-//! | `NotAClient` | the node is a server, or was removed |
-//! | `NotEligible` | the node has `KV_ELIGIBLE=false` or a full disk, or was drained |
-//! | `NoClient` | no eligible client is up to take a drained server's place |
-//! | `NotReady` | the server to be drained is starting, and knows no eligible client yet |
-//! | `NotANode` | no node and no credentials have this name or id |
-//! | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |
-//! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses point to the same node; the node was already promoted; another server has the node's address |
-//! | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
-//! | `StillAlive` | a server that is to be replaced is alive; [`replace_alive`](super::Node::replace_alive) replaces it anyway |
-//! | `ServerCount` | growing or replacing would result in a number of servers other than one, three or five; removals are exempt |
-//! | `QuorumAtRisk` | the remaining live servers would not form a quorum |
-//! | `Busy` | another change is still in progress |
-//! | `NotEmbedded` | the store is an external etcd |
-//! | `Failed` | the change failed; the message has the cause |
 //!
 //! # Invariants
 //! - Growing from one server to three never passes through two voters, and replacing a dead server never passes through four.
@@ -79,7 +59,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
 use super::admin::Admin;
-pub use super::bootstrap::paxos::MembershipChange;
+use super::bootstrap::paxos::MembershipChange;
 use crate::embed::cluster::context::NodeContext;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::reason;

@@ -8,12 +8,13 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
+use super::MembershipChange;
 use super::availability::Availability;
 use super::backups::{self, NodeBackups};
 use super::bootstrap::paxos::Role;
 use super::config::EmbedConfig;
 use super::lifecycle::{self, Control, RunningNode};
-use super::membership::{HostChange, MembershipChange};
+use super::membership::HostChange;
 use super::probe::Peer;
 use crate::backup::{self, BackupInfo};
 use crate::client::{Client, Mirror};
@@ -278,7 +279,7 @@ impl Node {
 
     /// The backups of all nodes in [`EmbedConfig::backup`]'s directory, and any backup in progress. On a server, `next` estimates when the
     /// leader will make the next scheduled backup: it is computed with this server's own clock and jitter, so the leader's time may differ.
-    /// On a client `next` is `None`. [`list_with`](crate::backup::list_with) lists backups without a running node.
+    /// On a client `next` is `None`. [`Listing::read`](crate::backup::Listing::read) lists backups without a running node.
     ///
     /// # Errors
     /// `Io` if the directory cannot be read; `Config` if no directory is set.

@@ -432,7 +432,7 @@ mod tests {
             last = client.lease_grant(0, 600).await.unwrap().id;
         }
         assert!(matches!(client.lease_grant(0, 600).await, Err(Error::Apply(ApplyError::NoSpace))));
-        client.put("no alarm", "is raised").await.unwrap();
+        client.key("no alarm").put("is raised").await.unwrap();
         client.lease_revoke(last).await.unwrap();
         client.lease_grant(0, 600).await.unwrap();
         server.shutdown().await.unwrap();

@@ -36,7 +36,7 @@ async fn start(server: &TestServer, mut config: ProxyConfig) -> (GrpcProxy, Chan
 #[tokio::test]
 async fn lists_wait_for_memory_even_if_they_are_streamed() {
     let server = TestServer::start().await.unwrap();
-    server.client().put("space/key", vec![0; 100_000]).await.unwrap();
+    server.client().key("space/key").put(vec![0; 100_000]).await.unwrap();
     // A namespace makes the proxy collect a stream, instead of forwarding it.
     let (proxy, channel, memory) = start(&server, ProxyConfig { namespace: "space/".into(), ..ProxyConfig::default() }).await;
 
@@ -63,7 +63,7 @@ async fn lists_wait_for_memory_even_if_they_are_streamed() {
 #[tokio::test]
 async fn large_result_of_a_write_waits_and_is_not_repeated() {
     let server = TestServer::start().await.unwrap();
-    server.client().put("key", vec![0; 100_000]).await.unwrap();
+    server.client().key("key").put(vec![0; 100_000]).await.unwrap();
     let (proxy, channel, memory) = start(&server, ProxyConfig::default()).await;
 
     let others = memory.charge(Queued::Results, MEMORY_LIMIT_MIN);
@@ -94,7 +94,7 @@ async fn paused_watches_share_the_pool_and_lose_no_event() {
     }
 
     for _ in 0..EVENTS {
-        server.client().put("key", vec![0; 50_000]).await.unwrap();
+        server.client().key("key").put(vec![0; 50_000]).await.unwrap();
     }
     for mut responses in watches {
         let mut versions = Vec::new();
@@ -143,10 +143,10 @@ async fn only_large_events_of_the_mirror_wait_for_memory() {
     let (proxy, _, memory, mut responses) = watch_mirror(&server, dir.path(), WatchCreateRequest::key("key")).await;
 
     let others = memory.charge(Queued::Reads, MEMORY_LIMIT_MIN);
-    server.client().put("key", "small").await.unwrap();
+    server.client().key("key").put("small").await.unwrap();
     assert_eq!(responses.message().await.unwrap().unwrap().events.len(), 1);
 
-    let revision = server.client().put("key", vec![0; 100_000]).await.unwrap().header.unwrap().revision;
+    let revision = server.client().key("key").put(vec![0; 100_000]).await.unwrap().header.unwrap().revision;
     until("the large event waits", async || memory.waiting(Queued::Reads) == 1).await;
     drop(others);
     let events = responses.message().await.unwrap().unwrap().events;
@@ -161,15 +161,15 @@ async fn watch_that_waits_beyond_the_history_of_the_mirror_gets_its_previous_val
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     for number in 0..KEYS {
-        client.put(format!("large/{number}"), vec![0; 1 << 20]).await.unwrap();
+        client.key(format!("large/{number}")).put(vec![0; 1 << 20]).await.unwrap();
     }
     let dir = tempfile::tempdir().unwrap();
     let watch = WatchCreateRequest { prev_kv: true, ..WatchCreateRequest::prefix("large/") };
     let (proxy, channel, memory, mut responses) = watch_mirror(&server, dir.path(), watch).await;
 
     // The store compacts the revision at which the watch has started.
-    client.put("other", "").await.unwrap();
-    let before = client.put("other", "").await.unwrap().header.unwrap().revision;
+    client.key("other").put("").await.unwrap();
+    let before = client.key("other").put("").await.unwrap().header.unwrap().revision;
     until("the mirror has that write", async || is_mirrored(&server, &channel, before).await).await;
     client.compact(before).await.unwrap();
 

@@ -421,7 +421,7 @@ mod tests {
     }
 
     async fn until_writable(server: &Server) {
-        until("a put succeeds", async || server.client().put("key", "value").await.is_ok()).await;
+        until("a put succeeds", async || server.client().key("key").put("value").await.is_ok()).await;
     }
 
     #[tokio::test]

@@ -78,11 +78,11 @@ async fn health_warns_while_keys_leave_too_little_memory() {
     assert!(!status_page(&server).await.contains("low-memory"));
 
     let key = "k".repeat(900_000);
-    client.put(key.clone(), "").await.unwrap();
+    client.key(&key).put("").await.unwrap();
     until("health warns", async || status_page(&server).await.contains("low-memory")).await;
 
-    client.delete(key).await.unwrap();
-    let revision = client.put("other", "").await.unwrap().header.unwrap().revision;
+    client.key(key).delete().await.unwrap();
+    let revision = client.key("other").put("").await.unwrap().header.unwrap().revision;
     client.compact(revision).await.unwrap();
     until("the warning ends", async || !status_page(&server).await.contains("low-memory")).await;
     server.shutdown().await.unwrap();
@@ -95,7 +95,7 @@ fn connect(addr: SocketAddr) -> Channel {
 /// Writes 20 values of 10 kB, and connects to the client port.
 async fn fill(server: &Server) -> KvClient<Channel> {
     for number in 0..20u8 {
-        server.client().put(format!("key{number:02}"), vec![number; 10_000]).await.unwrap();
+        server.client().key(format!("key{number:02}")).put(vec![number; 10_000]).await.unwrap();
     }
     KvClient::new(connect(server.client_addrs()[0]))
 }
@@ -249,7 +249,7 @@ async fn full_memory_stops_puts_until_a_delete_is_compacted() {
     let memory = ClientMemory::new(MEMORY_LIMIT_MIN).with_ceiling(Some(Ceiling::new(4 << 20, 0, 0)));
     let (_dir, server, budget) = start(|budget| budget.memory = memory.into()).await;
     let client = server.client();
-    let put = async |number: usize| client.put(format!("{number}/{}", "k".repeat(100_000)), "value").await;
+    let put = async |number: usize| client.key(format!("{number}/{}", "k".repeat(100_000))).put("value").await;
     let mut written = 0;
     while put(written).await.is_ok() {
         written += 1;

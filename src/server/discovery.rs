@@ -48,7 +48,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
 
     let client = Client::remote(endpoints.clone(), options(&config.discovery))?;
     let size_key = format!("{REGISTRY}/{token}/_config/size");
-    let size = retry(given_up, || client.get(size_key.clone())).await?.ok_or_else(|| failed("size key not found"))?;
+    let size = retry(given_up, || client.key(&size_key).get()).await?.ok_or_else(|| failed("size key not found"))?;
     let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse::<usize>().ok()).filter(|size| *size > 0);
     let size = size.ok_or_else(|| failed("size key is bad"))?;
 
@@ -59,7 +59,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     let mut logged: Option<Instant> = None;
     loop {
         // Only the first `size` registrations count. Register unless those places are taken, and then wait until all are taken.
-        let mut members = retry(given_up, || client.list(prefix.clone())).await?.kvs;
+        let mut members = retry(given_up, || client.prefix(&prefix).list()).await?.kvs;
         members.sort_by_key(|member| member.create_revision);
         members.truncate(size);
         let is_registered = members.iter().any(|member| member.key == own_key);
@@ -67,7 +67,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
             return Err(failed("cluster is full"));
         }
         if !is_registered {
-            retry(given_up, || client.put(own_key.clone(), own.clone())).await?;
+            retry(given_up, || client.key(&own_key).put(&own)).await?;
             continue;
         }
         if members.len() == size {

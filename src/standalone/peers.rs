@@ -202,7 +202,7 @@ async fn call_on(mut channel: PeerChannel, request: Request, limit: Duration) ->
     let response = channel.clone().call(limit, |transport| async move { StandaloneClient::new(transport).call(request).await }).await;
     match &response {
         Ok(response) => release::check_port(&url, response.protocol, &mut channel).await?,
-        // The port lacks this service, or refuses calls without member ids. An old release may do either.
+        // The port lacks this service, or refuses calls without member ids. A release before 0.1.8 may do either.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition) => {
             release::check_port(&url, 0, &mut channel).await?;
         }

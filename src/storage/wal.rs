@@ -50,7 +50,7 @@
 //!
 //! # Example
 //! ```
-//! use quorate::storage::wal::{LogEntry, LogId, Wal, WalOptions};
+//! use quorate::internals::storage::wal::{LogEntry, LogId, Wal, WalOptions};
 //! # let dir = tempfile::tempdir().unwrap();
 //! let (wal, recovered) = Wal::open(dir.path(), WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() })?;
 //! assert_eq!(recovered.state.last, None);
@@ -90,7 +90,7 @@ pub(crate) mod stepper;
 mod tests;
 mod writer;
 
-pub use frame::{FORMAT_VERSION, LogRecord, ScannedRecord, SegmentError, SegmentScan, SegmentTail, decode_segment};
+pub use frame::{FORMAT_VERSION, LogRecord, SegmentError, decode_segment};
 
 use crate::error::{ApplyError, Error, Result};
 use crate::runtime::threads;
@@ -803,7 +803,7 @@ impl Drop for Wal {
 ///
 /// ```
 /// # let dir = tempfile::tempdir().unwrap();
-/// let (recovered, log) = quorate::storage::wal::dump(dir.path())?;
+/// let (recovered, log) = quorate::internals::storage::wal::dump(dir.path())?;
 /// assert!(recovered.state.is_empty());
 /// assert_eq!(log.entries(0..u64::MAX, usize::MAX)?, []);
 /// # Ok::<(), quorate::Error>(())

@@ -34,19 +34,15 @@ use prometheus_client::registry::Registry;
 use crate::budget::memory::ClientMemory;
 use crate::util::sync::lock;
 
-// The hidden items were public in earlier releases. Hosts need none of them.
-#[doc(hidden)]
-pub mod backups;
+pub(crate) mod backups;
 mod connections;
 mod grpc;
 mod health;
 mod instruments;
 mod memory;
-#[doc(hidden)]
-pub mod node;
-#[doc(hidden)]
-pub mod peers;
-mod process;
+pub(crate) mod node;
+pub(crate) mod peers;
+pub(crate) mod process;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -54,17 +50,12 @@ mod text;
 
 pub(crate) use connections::{CloseReason, ClosedConnections};
 use grpc::ClientRequests;
-#[doc(hidden)]
-pub use grpc::{InFlight, MethodKind, MethodMetrics};
+pub(crate) use grpc::{InFlight, MethodKind, MethodMetrics};
 use health::HealthChecks;
 pub(crate) use instruments::MillisecondLatency;
-#[doc(hidden)]
-pub use instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
-#[doc(hidden)]
-pub use process::DroppedLogLines;
+pub(crate) use instruments::{Counter, Histogram, SYNC_BUCKETS};
 pub(crate) use server::WriteGauges;
-#[doc(hidden)]
-pub use server::{Counters, Gauges};
+pub(crate) use server::{Counters, Gauges};
 use text::Page;
 
 /// The `Content-Type` of [`Metrics::text`].
@@ -83,8 +74,7 @@ type Delegate = Arc<dyn Fn() -> Option<Arc<Metrics>> + Send + Sync>;
 /// The metrics of one server, or of one node.
 pub struct Metrics {
     /// Counters and histograms that are updated as events occur.
-    #[doc(hidden)]
-    pub counters: Arc<Counters>,
+    pub(crate) counters: Arc<Counters>,
     catalogue: Arc<Catalogue>,
     delegate: Option<Delegate>,
 }
@@ -105,8 +95,7 @@ struct Catalogue {
 
 impl Metrics {
     /// Creates the metrics of a server that reports the given etcd version (`3.7.4`) and cluster version (`3.7`).
-    #[doc(hidden)]
-    pub fn new(etcd_version: &'static str, cluster_version: &'static str) -> Arc<Self> {
+    pub(crate) fn new(etcd_version: &'static str, cluster_version: &'static str) -> Arc<Self> {
         Metrics::with_versions(Some((etcd_version, cluster_version)))
     }
 
@@ -139,8 +128,7 @@ impl Metrics {
     }
 
     /// Returns the counters of a gRPC method, which its handler should keep. Calls with the same names return the same counters.
-    #[doc(hidden)]
-    pub fn method(&self, service: &'static str, method: &'static str, kind: MethodKind) -> Arc<MethodMetrics> {
+    pub(crate) fn method(&self, service: &'static str, method: &'static str, kind: MethodKind) -> Arc<MethodMetrics> {
         let mut methods = lock(&self.catalogue.methods);
         if let Some(known) = methods.iter().find(|known| known.service == service && known.method == method) {
             return known.clone();
@@ -177,8 +165,7 @@ impl Metrics {
 
     /// Sets or removes the source of the gauges. The source is called on each scrape, on the scraper's thread, and must not block. Anything
     /// that it captures lives as long as these metrics, or until the source is removed.
-    #[doc(hidden)]
-    pub fn set_source(&self, source: Option<GaugeSource>) {
+    pub(crate) fn set_source(&self, source: Option<GaugeSource>) {
         // The old source may own arbitrary values, so drop it outside the lock.
         let old = std::mem::replace(&mut *lock(&self.catalogue.source), source);
         drop(old);

@@ -39,11 +39,11 @@ pub async fn check_users(root: &Client, alice: &Client) {
     assert_eq!(root.role_list().await.unwrap(), ["alice", "root"]);
     assert_eq!(root.user_roles("alice").await.unwrap(), ["alice"]);
     assert_eq!(root.role_permissions("alice").await.unwrap(), std::slice::from_ref(&volumes));
-    alice.put("volumes/a", "1").await.unwrap();
+    alice.key("volumes/a").put("1").await.unwrap();
     assert_eq!(alice.role_add("more").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(alice.member_remove(7).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     root.role_revoke_permission("alice", volumes).await.unwrap();
-    assert_eq!(alice.get("volumes/a").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(alice.key("volumes/a").get().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     root.user_change_password("alice", &Secret::new("new")).await.unwrap();
     root.user_revoke_role("alice", "alice").await.unwrap();
     root.role_delete("alice").await.unwrap();

@@ -44,7 +44,7 @@ async fn builders_create_transactions_and_ranges() {
     let create = create.otherwise(RangeRequest::prefix("").with_sort(SortTarget::Key, SortOrder::Descend).with_limit(1));
     assert!(client.txn(create.clone()).await.unwrap().succeeded);
     assert_eq!(text(&client.txn(create).await.unwrap().range(0).unwrap().key_values().unwrap()), "b=2");
-    let a = client.get("a").await.unwrap().unwrap();
+    let a = client.key("a").get().await.unwrap().unwrap();
     let true_ones = [Compare::exists("a"), Compare::value_is("a", "1"), Compare::version_is("a", 1), Compare::unchanged(&a)];
     let false_ones = [Compare::exists("c"), Compare::value_is("a", "2"), Compare::version_is("a", 2), Compare::lease_is("a", 7)];
     for (condition, holds) in true_ones.map(|one| (one, true)).into_iter().chain(false_ones.map(|one| (one, false))) {
@@ -63,11 +63,11 @@ async fn watchers_are_streams() {
     assert!(futures_util::FutureExt::now_or_never(StreamExt::next(&mut watcher)).is_none());
     let first = put(client, "a/1", "").await;
     assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), first);
-    client.delete("a/1").await.unwrap();
+    client.key("a/1").delete().await.unwrap();
     let second = put(client, "a/2", "").await;
     let revisions = tokio::spawn(watcher.map_ok(|message| message.revision()).take(1).try_collect::<Vec<_>>());
     assert_eq!(within(revisions).await.unwrap().unwrap(), [second]);
-    let update = within(client.list_then_watch("a/").try_next()).await.unwrap();
+    let update = within(client.prefix("a/").list_then_watch().try_next()).await.unwrap();
     assert!(matches!(update, Some(ListUpdate::Snapshot(listing)) if text(&listing.kvs) == "a/2="));
     client.compact(second).await.unwrap();
     let compacted = client.watch(WatchCreateRequest::key("a/1").with_start_revision(first)).unwrap();
@@ -77,7 +77,7 @@ async fn watchers_are_streams() {
 #[tokio::test]
 async fn stream_of_a_stopped_member_ends() {
     let (_dir, server) = start_member(single_member_config).await;
-    let updates = server.client().list_then_watch("");
+    let updates = server.client().prefix("").list_then_watch();
     server.shutdown().await.unwrap();
     assert!(matches!(within(updates.collect::<Vec<_>>()).await[..], [Err(Error::Stopped)]));
 }
@@ -112,7 +112,7 @@ async fn endpoints_may_be_a_string() {
     let server = TestServer::start().await.unwrap();
     let url = server.endpoint().to_string();
     let client = quorate::Client::remote(format!("{}, {url}", url.trim_start_matches("http://")), Default::default()).unwrap();
-    assert_eq!(client.get("a").await.unwrap(), None);
+    assert_eq!(client.key("a").get().await.unwrap(), None);
     assert!(matches!(quorate::Client::remote("no-port", Default::default()), Err(Error::Config(why)) if why.contains("has no port")));
 }
 

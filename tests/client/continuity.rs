@@ -20,8 +20,10 @@ const TTL: i64 = 12;
 const LONG_TTL: i64 = 600;
 
 async fn until_queued(client: &Client, name: &str, count: usize) {
-    until(&format!("{name} has {count} keys"), async || client.list(format!("{name}/")).await.is_ok_and(|queue| queue.kvs.len() == count))
-        .await;
+    until(&format!("{name} has {count} keys"), async || {
+        client.prefix(format!("{name}/")).list().await.is_ok_and(|queue| queue.kvs.len() == count)
+    })
+    .await;
 }
 
 async fn gate_to(endpoint: &Url) -> Gate {
@@ -47,14 +49,14 @@ async fn key_of_a_late_request_is_deleted_and_nothing_else() {
     session.lock("adopted").await.unwrap().unlock().await.unwrap();
     let _adopted = client.session_of(session.lease()).await.unwrap().lock("adopted").await.unwrap();
     let deleted = session.lock("deleted").await.unwrap();
-    client.delete(deleted.key().clone()).await.unwrap();
+    client.key(deleted.key().clone()).delete().await.unwrap();
     server.inject(Fault::lose_response().method("Txn")).unwrap();
     let _held = session.lock("held").await.unwrap();
 
     leave_late_key(&server, &session).await;
     until_queued(client, "late", 0).await;
     assert!(!session.is_lost());
-    assert_eq!(client.list("").await.unwrap().kvs.len(), 2);
+    assert_eq!(client.prefix("").list().await.unwrap().kvs.len(), 2);
 }
 
 #[tokio::test]
@@ -159,7 +161,7 @@ async fn restore_without_a_sign_ends_the_sessions_whose_keys_it_has_changed() {
     let snapshot = cluster.path("snapshot").display().to_string();
     harness::run(etcd_tools::etcdctl(address).args(["snapshot", "save", &snapshot]));
     registration.set_value("new");
-    let is_registered = async || client().get("node").await.is_ok_and(|kv| kv.is_some_and(|kv| kv.value == "new"));
+    let is_registered = async || client().key("node").get().await.is_ok_and(|kv| kv.is_some_and(|kv| kv.value == "new"));
     until("the new value is registered", is_registered).await;
     released.unlock().await.unwrap();
     let held = holder.lock("held").await.unwrap();
@@ -187,7 +189,7 @@ async fn reverted_value_of_a_registration_reveals_a_restore_with_a_bump() {
 
     // A later event on the same stream shows that the registration's own watch has seen the new value.
     registration.set_value("new");
-    let is_registered = async || client.get("node").await.is_ok_and(|kv| kv.is_some_and(|kv| kv.value == "new"));
+    let is_registered = async || client.key("node").get().await.is_ok_and(|kv| kv.is_some_and(|kv| kv.value == "new"));
     until("the new value is registered", is_registered).await;
     let mut watcher = client.key("marker").watch().unwrap();
     within(watcher.started()).await.unwrap();
@@ -214,13 +216,13 @@ async fn reconnect_keeps_the_login() {
 
     server.inject(Fault::fail(Error::Timeout).method("Authenticate")).unwrap();
     server.drop_connections().await;
-    client.get("a").await.unwrap();
+    client.key("a").get().await.unwrap();
     assert_eq!(server.pending_faults(), 1);
 
     // The token's check hangs, as at a restored etcd. The log has not become shorter, though.
     server.inject(Fault::delay(TIMEOUT).method("Range").prefix("health")).unwrap();
     server.drop_connections().await;
-    client.get("a").await.unwrap();
+    client.key("a").get().await.unwrap();
     assert_eq!(server.pending_faults(), 0);
     assert!(!session.is_lost());
 }
@@ -235,7 +237,7 @@ async fn calls_follow_the_probes() {
     let config = EmbedConfig::default().with_backend(Backend::Etcd).with_addr(urls.clone()).with_data_dir(dir.path());
     let node = Node::supervise(config).await.unwrap();
     let client = node.client();
-    let used = eventually("a connection", TIMEOUT, async || client.get("a").await.ok().and(client.endpoint()).ok_or("none")).await;
+    let used = eventually("a connection", TIMEOUT, async || client.key("a").get().await.ok().and(client.endpoint()).ok_or("none")).await;
 
     gates[urls.iter().position(|url| *url == used).unwrap()].mute();
     until("the client has left the silent server", async || client.endpoint().is_none()).await;

@@ -136,7 +136,7 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     for caller in [&anonymous, &login("alice")] {
         assert_eq!(read_stale(caller, "a/").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
         assert_eq!(within(caller.prefix("a/").watch().unwrap().next()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
-        assert_eq!(caller.put("a/secret", "3").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(caller.key("a/secret").put("3").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
     assert_eq!(read_stale(&login("root"), "a/").await.unwrap(), "a/public=1 a/secret=2");
     drop(server);
@@ -148,7 +148,7 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     assert_eq!(plain.range(RangeRequest::prefix("a/").with_serializable(true)).await.unwrap_err().code(), tonic::Code::Unavailable);
     // The request timeout is longer than the test's timeout, so the test fails if the client retries.
     let caller = Client::remote(endpoint, RemoteOptions::default().with_request_timeout(2 * TIMEOUT)).unwrap();
-    for refused in [within(caller.put("a/1", "")).await.unwrap_err(), within(caller.get("a/1")).await.unwrap_err()] {
+    for refused in [within(caller.key("a/1").put("")).await.unwrap_err(), within(caller.key("a/1").get()).await.unwrap_err()] {
         assert!(refused.kind() == ErrorKind::Unavailable && refused.to_string().contains("read-only"), "{refused}");
     }
 }
@@ -227,12 +227,12 @@ async fn endpoint_needs_a_certificate_and_does_not_lend_the_nodes() {
         assert_eq!(read_stale(&refused, "a/").await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
     let certified = connect("https", cluster.tls_files().clone(), 30);
-    assert!(certified.get("a/1").await.unwrap().is_some());
+    assert!(certified.key("a/1").get().await.unwrap().is_some());
     // The test cluster's certificate names the user root.
     add_user(cluster.client(), "root", []).await;
     cluster.client().auth_enable().await.unwrap();
-    assert!(node.client().get("a/1").await.unwrap().is_some());
-    assert_eq!(certified.get("a/1").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert!(node.client().key("a/1").get().await.unwrap().is_some());
+    assert_eq!(certified.key("a/1").get().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
 
 #[tokio::test]
@@ -248,7 +248,7 @@ async fn endpoint_with_the_clusters_own_ca_survives_a_restart_without_servers() 
     until_mirrored(nodes.node(1).unwrap().mirror().unwrap(), "a/", "a/1=1").await;
     until_answered_locally(nodes.node(1).unwrap()).await;
     let dir = tempfile::tempdir().unwrap();
-    quorate::embed::admin::Admin::new(&configs[1]).unwrap().write_credentials(dir.path()).await.unwrap();
+    quorate::embed::admin::Admin::new(&configs[1]).unwrap().issue_credentials(dir.path(), &Default::default()).await.unwrap();
     let tls = TlsFiles::default()
         .with_ca(dir.path().join("ca.crt"))
         .with_cert(dir.path().join("client.crt"))

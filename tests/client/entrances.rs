@@ -116,9 +116,9 @@ async fn in_process(client: &Client, method: &str, json: &str, Target { key, lea
     let permission = Permission { key: key.into(), ..Permission::default() };
     let peers = std::slice::from_ref(peer);
     let outcome = match method {
-        "Range" => client.get(key).await.err(),
-        "Put" => client.put(key, "").await.err(),
-        "DeleteRange" => client.delete(key).await.err(),
+        "Range" => client.key(key).get().await.err(),
+        "Put" => client.key(key).put("").await.err(),
+        "DeleteRange" => client.key(key).delete().await.err(),
         "Txn" => client.txn(TxnRequest::new().then(RangeRequest::key(key))).await.err(),
         "Compact" => client.compact(99999).await.err(),
         "Watch" => client.key(key).watch().unwrap().started().await.err(),

@@ -37,7 +37,7 @@ impl Etcd {
 
     async fn start(&mut self) {
         self.cluster[0].spawn();
-        eventually("etcd serves", TIMEOUT, async || remote(&[url(self.client)]).get("a").await).await;
+        eventually("etcd serves", TIMEOUT, async || remote(&[url(self.client)]).key("a").get().await).await;
     }
 
     async fn restore(&mut self) {
@@ -88,7 +88,7 @@ async fn mirrors_equal_an_etcd_that_is_compacted_killed_and_restored() {
         audit.restored(saved);
         // These writes race with the mirrors' reconnects, and may advance the store past its revision before the restore.
         for number in 0..rng.random_range(0..40) {
-            let _ = client.put(format!("{}/{}", ["a", "b", "b"][number % 3], number % 8), "restored").await;
+            let _ = client.key(format!("{}/{}", ["a", "b", "b"][number % 3], number % 8)).put("restored").await;
         }
     }
     audit.converge(&[steady.mirror().unwrap(), restarted.mirror().unwrap()]).await;

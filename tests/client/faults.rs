@@ -107,7 +107,7 @@ async fn undecodable_response_leaves_the_outcome_of_a_write_unknown() {
     };
 
     let err = tokio::select! {
-        outcome = client.put("a", "1") => outcome.unwrap_err(),
+        outcome = client.key("a").put("1") => outcome.unwrap_err(),
         never = server => never,
     };
     assert_eq!(err.kind(), quorate::ErrorKind::OutcomeUnknown, "{err}");
@@ -143,9 +143,9 @@ async fn client_leaves_an_endpoint_that_is_another_service() {
     let store = quorate::testing::TestServer::start().await.unwrap();
     for (code, kind) in [("12", Unsupported), ("7", PermissionDenied), ("16", PermissionDenied)] {
         let stranger = refusing_service(code).await;
-        remote(&[stranger.clone(), store.endpoint().clone()]).put("a", "1").await.unwrap();
+        remote(&[stranger.clone(), store.endpoint().clone()]).key("a").put("1").await.unwrap();
 
         let all_refuse = remote(&[stranger, refusing_service(code).await]);
-        assert_eq!(all_refuse.put("a", "2").await.unwrap_err().kind(), kind);
+        assert_eq!(all_refuse.key("a").put("2").await.unwrap_err().kind(), kind);
     }
 }

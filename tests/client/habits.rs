@@ -33,7 +33,7 @@ async fn keep_handles_through(client: Client, dir: &Path, shutdown: impl Future<
     let mut changes = mirror.watch("a");
     changes.next().await.unwrap();
     assert!(poll!(StreamExt::next(&mut changes)).is_pending());
-    let mut updates = client.list_then_watch("a");
+    let mut updates = client.prefix("a").list_then_watch();
     updates.next().await.unwrap();
     assert!(poll!(StreamExt::next(&mut updates)).is_pending());
     let mut backup = client.backup().await.unwrap();
@@ -52,7 +52,7 @@ async fn keep_handles_through(client: Client, dir: &Path, shutdown: impl Future<
     assert_eq!(client.revision(), revision);
     assert_eq!(client.last_members().len(), 1);
 
-    let refused = client.put("a", "2").await.unwrap_err();
+    let refused = client.key("a").put("2").await.unwrap_err();
     assert!(matches!(refused, Error::Stopped), "{refused}");
     assert_eq!(refused.kind(), ErrorKind::Unavailable);
 }
@@ -157,12 +157,12 @@ async fn calls_that_complete_at_once_still_yield() {
     ended.next().await.unwrap_err();
     assert_eq!(ended.next().await.unwrap(), None);
 
-    assert_yields("get", async || assert_eq!(client.get("a").await.unwrap(), None)).await;
+    assert_yields("get", async || assert_eq!(client.key("a").get().await.unwrap(), None)).await;
     assert_yields("leases", async || assert!(client.leases().await.unwrap().is_empty())).await;
     assert_yields("wait_for", async || mirror.wait_for(0).await.unwrap()).await;
     assert_yields("next", async || assert_eq!(ended.next().await.unwrap(), None)).await;
     server.shutdown().await.unwrap();
-    assert_yields("refused puts", async || assert!(client.put("a", "").await.is_err())).await;
+    assert_yields("refused puts", async || assert!(client.key("a").put("").await.is_err())).await;
 }
 
 /// Makes every kind of call.
@@ -245,7 +245,7 @@ fn test_cluster_and_proxy_need_no_runtime() {
         let proxy = GrpcProxy::start(config).await.unwrap();
         put(&remote(&[url(proxy.client_addrs()[0])]), "a", "1").await;
         proxy.shutdown().await;
-        assert_eq!(cluster.client().get("a").await.unwrap().unwrap().value, "1");
+        assert_eq!(cluster.client().key("a").get().await.unwrap().unwrap().value, "1");
     });
 }
 
@@ -278,7 +278,7 @@ async fn stopped_node_is_not_ready() {
 
     std::fs::rename(config.data_dir.join("server"), dir.path().join("gone")).unwrap();
     std::fs::remove_dir_all(dir.path().join("gone")).unwrap();
-    let _ = node.client().put("a", "1").await;
+    let _ = node.client().key("a").put("1").await;
     let failure = within(node.stopped()).await.unwrap_err();
 
     let readiness = node.readiness();

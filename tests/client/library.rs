@@ -30,20 +30,20 @@ fn slow_disk_config(dir: &Path) -> Config {
 async fn keys_are_written_read_and_survive_a_restart() {
     let (dir, server) = start_member(with_client_port).await;
     let client = server.client();
-    assert_eq!(client.put("a", "1").await.unwrap().header.unwrap().revision, 2);
-    client.put("a", "2").await.unwrap();
-    client.put("b", "3").await.unwrap();
-    assert!(client.delete("b").await.unwrap());
-    assert!(!client.delete("b").await.unwrap());
+    assert_eq!(client.key("a").put("1").await.unwrap().header.unwrap().revision, 2);
+    client.key("a").put("2").await.unwrap();
+    client.key("b").put("3").await.unwrap();
+    assert!(client.key("b").delete().await.unwrap());
+    assert!(!client.key("b").delete().await.unwrap());
     let hash = client.hash_kv(0).await.unwrap().hash;
     server.shutdown().await.unwrap();
-    assert!(matches!(client.put("a", "3").await, Err(Error::Stopped)), "a client that outlives its server returns `Stopped`");
+    assert!(matches!(client.key("a").put("3").await, Err(Error::Stopped)), "a client that outlives its server returns `Stopped`");
 
     let server = Server::start(with_client_port(dir.path())).await.unwrap();
     let client = server.client();
-    let a = client.get("a").await.unwrap().unwrap();
+    let a = client.key("a").get().await.unwrap().unwrap();
     assert_eq!((&a.value[..], a.version, a.create_revision, a.mod_revision), (&b"2"[..], 2, 2, 3));
-    assert_eq!(client.get("b").await.unwrap(), None);
+    assert_eq!(client.key("b").get().await.unwrap(), None);
     assert_eq!(client.revision(), 5);
     assert_eq!(client.hash_kv(0).await.unwrap().hash, hash);
     server.shutdown().await.unwrap();
@@ -73,14 +73,14 @@ fn client_needs_no_runtime() {
     block_on(async {
         let server = Server::start(with_client_port(dir.path())).await.unwrap();
         let client = server.client();
-        client.put("a", "1").await.unwrap();
-        assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
+        client.key("a").put("1").await.unwrap();
+        assert_eq!(client.key("a").get().await.unwrap().unwrap().value, "1");
         let mut watcher = client.watch(watch("a", "", 2)).unwrap();
         assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Events(events))) if events.len() == 1));
         let lease = client.lease_grant(0, 100).await.unwrap().id;
         assert_eq!(client.lease_keep_alive(lease).await.unwrap(), 100);
         client.lease_revoke(lease).await.unwrap();
-        client.put("a", "2").await.unwrap();
+        client.key("a").put("2").await.unwrap();
         assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Events(events))) if events[0].kv.value == "2"));
         client.compact_with(CompactionRequest { revision: 3, physical: true }).await.unwrap();
         client.hash_kv(0).await.unwrap();
@@ -88,7 +88,7 @@ fn client_needs_no_runtime() {
         // A waiting call gets an error when the server stops.
         let (left, ()) = futures_util::join!(watcher.next(), async { server.shutdown().await.unwrap() });
         assert!(matches!(left, Err(Error::Stopped)));
-        assert!(matches!(client.put("a", "3").await, Err(Error::Stopped)));
+        assert!(matches!(client.key("a").put("3").await, Err(Error::Stopped)));
     });
 }
 
@@ -109,11 +109,11 @@ async fn txn_is_atomic() {
 async fn watch_delivers_past_and_new_events_once() {
     let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
-    client.put("k/1", "a").await.unwrap();
-    client.put("k/1", "b").await.unwrap();
+    client.key("k/1").put("a").await.unwrap();
+    client.key("k/1").put("b").await.unwrap();
     let mut watcher = client.watch(watch("k/", "k0", 2).with_prev_kv(true)).unwrap();
-    client.put("other", "x").await.unwrap();
-    client.delete("k/1").await.unwrap();
+    client.key("other").put("x").await.unwrap();
+    client.key("k/1").delete().await.unwrap();
     let mut seen = Vec::new();
     while seen.len() < 3 {
         match watcher.next().await.unwrap().unwrap() {
@@ -176,10 +176,10 @@ async fn servers_coexist_and_release_their_resources() {
         servers.push(Server::start(with_client_port(dir.path())).await.unwrap());
     }
     for (number, server) in servers.iter().enumerate() {
-        server.client().put("number", number.to_string()).await.unwrap();
+        server.client().key("number").put(number.to_string()).await.unwrap();
     }
     for (number, server) in servers.iter().enumerate() {
-        assert_eq!(server.client().get("number").await.unwrap().unwrap().value, number.to_string());
+        assert_eq!(server.client().key("number").get().await.unwrap().unwrap().value, number.to_string());
     }
     assert!(matches!(Server::start(with_client_port(dirs[0].path())).await, Err(Error::Locked { .. })));
     let addrs: Vec<_> = servers.iter().flat_map(|server| server.client_addrs().to_vec()).collect();
@@ -298,13 +298,13 @@ async fn operations_are_counted_as_etcd_counts_them() {
     client.put_with(PutRequest { lease: 77, ..put("a", "1") }).await.unwrap_err();
     client.put_with(put("", "1")).await.unwrap_err();
     assert_eq!(counts.changes(), "");
-    client.get("a").await.unwrap();
+    client.key("a").get().await.unwrap();
     client.range(range("a", "z").with_serializable(true)).await.unwrap();
     assert_eq!(counts.changes(), "ranges+2");
     client.put_with(put("b", "1")).await.unwrap();
     counts.changes();
     client.delete_with(delete("a", "z")).await.unwrap();
-    client.delete("nothing").await.unwrap();
+    client.key("nothing").delete().await.unwrap();
     assert_eq!(counts.changes(), "deletes+2");
 
     client.put_with(put("a", "1")).await.unwrap();
@@ -384,7 +384,7 @@ async fn maintenance_calls_work() {
     let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
     for value in ["1", "2", "3"] {
-        client.put("a", value).await.unwrap();
+        client.key("a").put(value).await.unwrap();
     }
     let before = client.hash_kv(3).await.unwrap();
     assert_eq!((before.header.unwrap().revision, before.compact_revision, before.hash_revision), (4, -1, 3));
@@ -407,12 +407,12 @@ async fn maintenance_calls_work() {
         client.alarm(raise(alarm)).await.unwrap();
     }
     assert_eq!((client.last_alarms().len(), client.last_status().errors.len()), (2, 2));
-    assert!(matches!(client.put("a", "4").await, Err(Error::Apply(ApplyError::Corrupt))));
+    assert!(matches!(client.key("a").put("4").await, Err(Error::Apply(ApplyError::Corrupt))));
     let corrupt = AlarmMember { member_id, alarm: AlarmType::Corrupt as i32 };
     assert_eq!(client.alarm_disarm(corrupt).await.unwrap(), [corrupt]);
     assert_eq!(client.alarm_disarm(AlarmMember::default()).await.unwrap().len(), 1);
     assert_eq!(client.alarm_disarm(AlarmMember::default()).await.unwrap(), []);
-    client.put("a", "4").await.unwrap();
+    client.key("a").put("4").await.unwrap();
     server.shutdown().await.unwrap();
     assert!(matches!(client.backup().await.map(|_| ()), Err(Error::Stopped)));
 }
@@ -422,29 +422,29 @@ async fn backup_is_complete() {
     let (dir, server) = start_member(slow_disk_config).await;
     let client = server.client();
     for number in 0..5 {
-        client.put(format!("large/{number}"), vec![number; 700 << 10]).await.unwrap();
+        client.key(format!("large/{number}")).put(vec![number; 700 << 10]).await.unwrap();
     }
-    futures_util::future::try_join_all((0..500).map(|number| client.put("small", number.to_string()))).await.unwrap();
+    futures_util::future::try_join_all((0..500).map(|number| client.key("small").put(number.to_string()))).await.unwrap();
     let mut backup = client.backup().await.unwrap();
     // The snapshot has the state from the moment it was started.
-    client.put("after", "1").await.unwrap();
+    client.key("after").put("1").await.unwrap();
     let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.unwrap() {
         assert!(!chunk.is_empty() && chunk.len() <= 64 << 10);
         bytes.extend_from_slice(&chunk);
     }
     assert_eq!(backup.next().await.unwrap(), None);
-    let mut decoder = quorate::snapshot::Decoder::new(&bytes[..], Path::new("backup")).unwrap();
+    let mut decoder = quorate::internals::snapshot::Decoder::new(&bytes[..], Path::new("backup")).unwrap();
     let mut records = 0;
     while let Some(item) = decoder.next_item().unwrap() {
-        records += usize::from(matches!(item, quorate::snapshot::Item::Record { .. }));
+        records += usize::from(matches!(item, quorate::internals::snapshot::Item::Record { .. }));
     }
     assert_eq!(records, 505);
 
     let path = dir.path().join("backup");
     let written = client.backup_to(&mut std::fs::File::create(&path).unwrap()).await.unwrap();
     assert_eq!(written, std::fs::metadata(&path).unwrap().len());
-    assert_eq!(quorate::snapshot::verify(&path).unwrap().records, 506);
+    assert_eq!(quorate::internals::snapshot::verify(&path).unwrap().records, 506);
     let err = client.backup_to(&mut &mut [0; 1000][..]).await.unwrap_err();
     assert!(matches!(err, Error::Io { .. }), "{err}");
     server.shutdown().await.unwrap();
@@ -456,9 +456,9 @@ async fn stalled_snapshots_block_no_readers() {
     let (_dir, server) = start_member(slow_disk_config).await;
     let client = server.client();
     for number in 0..8 {
-        client.put(format!("large/{number}"), vec![b'v'; 512 << 10]).await.unwrap();
+        client.key(format!("large/{number}")).put(vec![b'v'; 512 << 10]).await.unwrap();
     }
-    futures_util::future::try_join_all((0..2000).map(|number| client.put(format!("small/{number}"), "v"))).await.unwrap();
+    futures_util::future::try_join_all((0..2000).map(|number| client.key(format!("small/{number}")).put("v"))).await.unwrap();
     let connect = async || MaintenanceClient::new(channel(&url(server.client_addrs()[0])).await);
     let mut stalled = Vec::new();
     for _ in 0..8 {
@@ -497,7 +497,7 @@ async fn unix_socket_serves_grpc_and_http() {
     assert_eq!(server.client_addrs(), []);
     let channel = channel(&format!("unix://{}", path.display())).await;
     assert_eq!(KvClient::new(channel).put(put("a", "1")).await.unwrap().into_inner().header.unwrap().revision, 2);
-    assert_eq!(server.client().get("a").await.unwrap().unwrap().value, "1");
+    assert_eq!(server.client().key("a").get().await.unwrap().unwrap().value, "1");
     let health = http1::exchange(tokio::net::UnixStream::connect(&path).await.unwrap(), &http1::get("/health"), "").await.unwrap();
     assert_eq!(health.body, r#"{"health":"true","reason":""}"#);
     server.shutdown().await.unwrap();
@@ -514,7 +514,7 @@ async fn data_survives_a_restart_without_fsync() {
         let server = Server::start(config.clone()).await.unwrap();
         assert_eq!(server.client().revision(), 1 + 100 * round);
         for number in 0..100 {
-            server.client().put(format!("{number}"), "1").await.unwrap();
+            server.client().key(format!("{number}")).put("1").await.unwrap();
         }
         server.shutdown().await.unwrap();
     }
@@ -532,7 +532,7 @@ async fn large_range_is_complete_with_and_without_streaming() {
     let (_dir, server) = start_member(slow_disk_config).await;
     let client = server.client();
     for key in 0..70 {
-        client.put(format!("large/{key:02}"), vec![key; 1 << 20]).await.unwrap();
+        client.key(format!("large/{key:02}")).put(vec![key; 1 << 20]).await.unwrap();
     }
     let all = range("large/", "large0");
     let assert_complete = |kvs: &[EncodedKv]| {

@@ -23,7 +23,7 @@ async fn mirror_follows_its_prefix_and_outlives_the_server() {
     let mirror = client.mirror("a/").await.unwrap();
     let mut changes = mirror.changes();
     let first = mirror.get("a/1").unwrap();
-    assert_eq!((first.value, first.revision), (client.get("a/1").await.unwrap(), 2));
+    assert_eq!((first.value, first.revision), (client.key("a/1").get().await.unwrap(), 2));
     assert!(first.confirmed >= Some(began));
     let written = put(&client, "a/2", "new").await;
     within(changes.wait_for(|changed| *changed == written)).await.unwrap();
@@ -107,10 +107,11 @@ async fn restarted_node_reads_its_mirror_without_servers() {
     let client = nodes.node(1).unwrap().client();
     assert_eq!(crate::endpoint::read_stale(client, "volumes/").await.unwrap(), "volumes/a=1");
     // A read in flight fails too, when the node becomes read-only.
-    let refused = eventually("the node is read-only", TIMEOUT, async || match client.get("volumes/a").await.unwrap_err().to_string() {
-        error if error.contains("read-only") => Ok(error),
-        error => Err(error),
-    });
+    let refused =
+        eventually("the node is read-only", TIMEOUT, async || match client.key("volumes/a").get().await.unwrap_err().to_string() {
+            error if error.contains("read-only") => Ok(error),
+            error => Err(error),
+        });
     assert!(refused.await.contains("read the mirror instead"));
     let stale = client.range(RangeRequest::prefix("volumes/").with_serializable(true)).await.unwrap();
     assert_eq!(text(&stale.key_values().unwrap()), "volumes/a=1");
@@ -171,5 +172,5 @@ async fn page_that_takes_longer_than_the_timeout_arrives() {
     // At least 16 reads, and so more than the 2 s after which a silent member is left.
     gate.change(0, |[_, responses]| responses.pause = Duration::from_millis(150));
     let client = Client::remote(gate.url(), RemoteOptions::default().with_request_timeout(Duration::from_secs(4))).unwrap();
-    assert_eq!(client.list("a/").await.unwrap().kvs.len(), 1);
+    assert_eq!(client.prefix("a/").list().await.unwrap().kvs.len(), 1);
 }

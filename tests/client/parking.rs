@@ -61,10 +61,10 @@ pub const SCENARIOS: &[(&str, Scenario)] = scenarios! { |client, name|
     },
     "Backup" => client.backup_to(&mut Vec::new()).await?,
     "Observer and election" => {
-        let mut observer = client.observe(name.to_owned());
-        let campaign = async { client.session(TTL).await?.election(name.to_owned()).campaign("").await };
+        let mut observer = client.observe(name);
+        let campaign = async { client.session(TTL).await?.election(name).campaign("").await };
         let (_, leadership) = tokio::try_join!(observer.next(), campaign)?;
-        let successor = client.session(TTL).await?.election(name.to_owned());
+        let successor = client.session(TTL).await?.election(name);
         tokio::try_join!(successor.campaign(""), async { leadership.proclaim("1").await.and(leadership.resign().await) }).map(drop)?
     },
     "lock" => {
@@ -87,7 +87,7 @@ pub const SCENARIOS: &[(&str, Scenario)] = scenarios! { |client, name|
         candidacy.elected().await?;
         candidacy.close().await?
     },
-    "transaction" => client.update(name, |_| Some(vec![1])).await.map(drop)?,
+    "transaction" => client.key(name).update(|_| Some(vec![1])).await.map(drop)?,
     "hash" => client.hash_kv(put(client, name, "").await).await?,
     "membership" => client.member_update(client.member_list().await?[0].id, &["http://127.0.0.1:1".parse()?]).await?,
     "users" => client.user_add(name, Some(&Secret::new(name))).await?,
@@ -153,7 +153,7 @@ async fn park_after_each_poll(scenarios: &[(&str, Scenario)], new_client: impl F
                 assert!(matches!(resumed, Ok(()) | Err(ErrorKind::Compacted)), "{title}, resumed after {polls} polls: {resumed:?}");
             }
             drop(parked);
-            within(client.put("after a drop", "")).await.unwrap_or_else(|err| panic!("{title}, dropped after {polls} polls: {err}"));
+            within(client.key("after a drop").put("")).await.unwrap_or_else(|err| panic!("{title}, dropped after {polls} polls: {err}"));
         }
     }
 }
@@ -161,7 +161,7 @@ async fn park_after_each_poll(scenarios: &[(&str, Scenario)], new_client: impl F
 async fn check_parking(server: &Server, new_client: impl Fn() -> Client) {
     park_after_each_poll(SCENARIOS, &new_client).await;
     for number in 0..12 {
-        server.client().put(format!("large/{number}"), vec![0; 1 << 20]).await.unwrap();
+        server.client().key(format!("large/{number}")).put(vec![0; 1 << 20]).await.unwrap();
     }
     park_after_each_poll(LARGE_READ, &new_client).await;
 }
@@ -201,7 +201,7 @@ async fn parked_unlock_and_failed_try_lock_leave_the_queue() {
 
     let mut trying = Box::pin(rival.try_lock("lock"));
     assert!(poll!(&mut trying).is_pending());
-    harness::until("the rival enters the queue", async || client.list("lock/").await.unwrap().revision > lock.revision()).await;
+    harness::until("the rival enters the queue", async || client.prefix("lock/").list().await.unwrap().revision > lock.revision()).await;
     let mut unlocking = Box::pin(lock.unlock());
     assert!(poll!(&mut unlocking).is_pending());
 
@@ -251,7 +251,7 @@ fn next_calls(client: &Client) -> [futures_util::stream::LocalBoxStream<'static,
         };
     }
     [
-        calls_of!(client.list_then_watch("listed/")),
+        calls_of!(client.prefix("listed/").list_then_watch()),
         calls_of!(client.records::<u8>("listed/").watch()),
         calls_of!(client.pages(RangeRequest::prefix("listed/")).unwrap()),
         calls_of!(client.observe("listed")),
@@ -308,7 +308,7 @@ async fn broken_backup_never_looks_complete() {
     let server = TestServer::start().await.unwrap();
     // More bytes than the client's flow-control window admits.
     for number in 0..4 {
-        server.client().put(number.to_string(), rand::random_iter().take(1 << 19).collect::<Vec<u8>>()).await.unwrap();
+        server.client().key(number.to_string()).put(rand::random_iter().take(1 << 19).collect::<Vec<u8>>()).await.unwrap();
     }
     let mut backup = server.client().backup().await.unwrap();
     server.drop_connections().await;

@@ -3,8 +3,8 @@
 use futures_util::TryStreamExt;
 use harness::eventually;
 use harness::watch::Watch;
-use quorate::cli::{Invocation, parse_invocation};
 use quorate::client::{ListUpdate, WatchMessage};
+use quorate::internals::cli::{self, Invocation};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::proto::etcdserverpb::watch_client::WatchClient;
@@ -34,7 +34,7 @@ struct Running {
 
 /// Parses the arguments after `grpc-proxy`.
 pub fn parse(args: &[&str]) -> quorate::Result<quorate::proxy::ProxyConfig> {
-    let invocation = parse_invocation(["grpc-proxy"].iter().chain(args).map(Into::into), [], |_| unreachable!())?;
+    let invocation = cli::parse(["grpc-proxy"].iter().chain(args).map(Into::into), [], |_| unreachable!())?;
     let Invocation::Proxy(command) = invocation else { panic!("{args:?} starts no proxy") };
     Ok(command.config)
 }
@@ -144,8 +144,8 @@ async fn lost_write_is_not_repeated() {
     let server = TestServer::start().await.unwrap();
     let running = start(&server, &[]).await;
     server.inject(Fault::lose_response().method("Put")).unwrap();
-    assert_eq!(running.client.put("a", "1").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
-    assert_eq!(running.client.get("a").await.unwrap().unwrap().version, 1);
+    assert_eq!(running.client.key("a").put("1").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(running.client.key("a").get().await.unwrap().unwrap().version, 1);
 }
 
 #[tokio::test]
@@ -256,7 +256,7 @@ async fn restore_reaches_the_proxys_watchers() {
     let server = TestServer::start().await.unwrap();
     let running = start(&server, &["--mirror=a/"]).await;
     until_local(&server, &running, "").await;
-    let mut updates = running.client.list_then_watch("a/");
+    let mut updates = running.client.prefix("a/").list_then_watch();
     assert!(matches!(within(updates.next()).await.unwrap(), ListUpdate::Snapshot(_)));
     let mut forwarded = running.client.prefix("b/").watch().unwrap();
     within(forwarded.started()).await.unwrap();
@@ -416,7 +416,7 @@ async fn web_pages_are_refused_unless_their_origin_is_named() {
     ] {
         let response = harness::http1::request(&proxy.url, &format!("POST /v3/kv/put HTTP/1.1\r\n{headers}"), r#"{"key":"YQ=="}"#).unwrap();
         assert_eq!(response.status, status, "{headers}");
-        assert_eq!(cluster.client().delete("a").await.unwrap(), status == 200, "{headers}");
+        assert_eq!(cluster.client().key("a").delete().await.unwrap(), status == 200, "{headers}");
         assert!(!response.head.contains("allow-origin: *"), "{}", response.head);
     }
     assert!(parse(&["start", "--cors=*"]).unwrap_err().to_string().contains("name each origin"));
@@ -444,9 +444,9 @@ async fn name_in_a_renewed_certificate_is_not_lent_to_callers() {
     let root = Client::remote(config.endpoints, pki.options().with_tls(config.tls)).unwrap();
     crate::admin::add_user(&root, "root", []).await;
     root.auth_enable().await.unwrap();
-    root.get("key").await.unwrap();
+    root.key("key").get().await.unwrap();
 
     // `etcdctl endpoint health` takes this error for a healthy store, but not "user name is empty".
-    let refusal = remote(&[url(proxy.client_addrs()[0])]).get("key").await.unwrap_err();
+    let refusal = remote(&[url(proxy.client_addrs()[0])]).key("key").get().await.unwrap_err();
     assert_eq!(refusal.to_string(), "etcdserver: permission denied");
 }

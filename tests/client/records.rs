@@ -61,7 +61,7 @@ async fn records_keep_their_namespace_in_a_parents_transaction_or_view() {
         to.list_in_transaction(&transaction).await
     };
     assert_eq!(names(client.transact(hand_over).await.unwrap().value), ["x"]);
-    assert_eq!(text(&client.list("tenants/").await.unwrap().kvs), "tenants/b/disks/x=7");
+    assert_eq!(text(&client.prefix("tenants/").list().await.unwrap().kvs), "tenants/b/disks/x=7");
 
     let parent = client.mirror("").await.unwrap();
     let mirrored = client.namespaced("tenants/b/").mirror("").await.unwrap().records::<u8>("disks/");
@@ -74,7 +74,7 @@ async fn transaction_refuses_records_outside_its_namespace() {
     let server = TestServer::start().await.unwrap();
     let disks = &server.client().namespaced("a/").records::<u8>("disks/");
     let sibling = server.client().namespaced("b/");
-    sibling.put("disks/x", "1").await.unwrap();
+    sibling.key("disks/x").put("1").await.unwrap();
 
     let body = |transaction| async move {
         assert!(matches!(disks.get_in(&transaction, "x").await, Err(Error::Config(_))));
@@ -86,7 +86,7 @@ async fn transaction_refuses_records_outside_its_namespace() {
     };
     let error = sibling.transact(body).await.unwrap_err().to_string();
     assert!(error.contains(r#""a/disks/x" is outside the namespace "b/""#), "{error}");
-    assert_eq!(text(&server.client().list("").await.unwrap().kvs), "b/disks/x=1");
+    assert_eq!(text(&server.client().prefix("").list().await.unwrap().kvs), "b/disks/x=1");
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn keys_of_transactions_are_not_records() {
     // A lost response makes the client write its fence too.
     server.inject(Fault::lose_response().method("Txn")).unwrap();
     let _ = disks.create("a", &1).await.unwrap();
-    assert_eq!(client.list("").await.unwrap().kvs.len(), 3);
+    assert_eq!(client.prefix("").list().await.unwrap().kvs.len(), 3);
 
     let mut streams = [disks.watch(), server.client().records("disks/").watch(), client.mirror("").await.unwrap().records("").watch()];
     for changes in &mut streams {

@@ -27,7 +27,7 @@ async fn restart_and_count_resources() {
         let server = Server::start(config.clone()).await.unwrap();
         (config.listen_client_urls, config.listen_peer_urls) = (at(server.client_addrs()[0].port()), at(server.peer_addrs()[0].port()));
         let client = Client::remote(config.listen_client_urls.clone(), Default::default()).unwrap();
-        assert_eq!(client.put("a", "").await.unwrap().header.unwrap().revision, round + 2);
+        assert_eq!(client.key("a").put("").await.unwrap().header.unwrap().revision, round + 2);
         server.shutdown().await.unwrap();
     }
     let are_released = async || if resources() == before { Ok(()) } else { Err(format!("{:?}", resources())) };

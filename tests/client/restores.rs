@@ -81,7 +81,7 @@ async fn list_then_watch_lists_again_after_a_restore() {
     write(&client, "+a/old", "1").await;
     let checkpoint = server.checkpoint().await.unwrap();
     write(&server.client().namespaced("tenant/"), "+a/lost", "1").await;
-    let mut updates = client.list_then_watch("a/");
+    let mut updates = client.prefix("a/").list_then_watch();
     assert!(matches!(next_change(&mut updates).await, ListUpdate::Snapshot(listing) if text(&listing.kvs) == "a/lost=1 a/old=1"));
     server.restore(&checkpoint).await.unwrap();
     write(&server.client().namespaced("tenant/"), "+b/1 +b/2", "2").await;
@@ -94,7 +94,7 @@ async fn reconnects_do_not_list_again() {
     let server = TestServer::start().await.unwrap();
     let client = remote(server.endpoints());
     write(&client, "+a/1 +a/2 +a/3 -a/3 -a/1 +b/1", "1").await;
-    let mut updates = client.list_then_watch("a/");
+    let mut updates = client.prefix("a/").list_then_watch();
     assert!(matches!(next_change(&mut updates).await, ListUpdate::Snapshot(_)));
     for (round, writes) in ["+a/4", "-a/4", "+a/4", "-a/2", "+a/5"].into_iter().enumerate() {
         server.drop_connections().await;

@@ -31,7 +31,7 @@ fn client_reports_the_end_of_its_runtime() {
     let server = on_new_runtime(TestServer::start()).unwrap();
     let client = on_new_runtime(async { remote(server.endpoints()) });
     on_new_runtime(async {
-        assert!(matches!(client.put("a", "1").await, Err(Error::Stopped)));
+        assert!(matches!(client.key("a").put("1").await, Err(Error::Stopped)));
         assert!(matches!(client.mirror("").await, Err(Error::Stopped)));
         assert!(matches!(client.backup().await, Err(Error::Stopped)));
     });

@@ -27,7 +27,7 @@ fn client(url: &str, options: RemoteOptions) -> Client {
 
 /// Writes a key, retrying on timeouts, because a busy machine may exceed the request timeout.
 async fn put(client: &Client, key: &'static str, value: &'static str) {
-    let written = harness::in_process::insist_remotely(key, || client.put(key, value));
+    let written = harness::in_process::insist_remotely(key, || client.key(key).put(value));
     tokio::time::timeout(TIMEOUT, written).await.expect("the key is written in time");
 }
 
@@ -37,7 +37,7 @@ async fn refused(url: &str, mut options: RemoteOptions, wanted: &[&str]) {
     options.request_timeout = SHORT_TIMEOUT;
     let began = Instant::now();
     loop {
-        let err = client(url, options.clone()).put("stranger", "was here").await.unwrap_err();
+        let err = client(url, options.clone()).key("stranger").put("was here").await.unwrap_err();
         let message = err.to_string();
         assert!(err.kind() == ErrorKind::Unavailable && message.contains(url), "{message}");
         if wanted.iter().any(|wanted| message.contains(wanted)) {
@@ -71,7 +71,7 @@ async fn check_untrusted_peers(url: &str, pki: &Pki) {
     refused(url, options, &["invalid peer certificate"]).await;
     pki.ca.sign("a server", &["elsewhere.example.org"]).write(pki.dir.path(), "server");
     // The server takes a moment to notice that its files have changed.
-    let is_refused = async || match client(url, pki.options().with_request_timeout(SHORT_TIMEOUT)).get("a").await {
+    let is_refused = async || match client(url, pki.options().with_request_timeout(SHORT_TIMEOUT)).key("a").get().await {
         Err(err) if err.to_string().contains("not valid for name") => Ok(()),
         outcome => Err(format!("{outcome:?}")),
     };
@@ -85,11 +85,11 @@ async fn untrusted_peers_are_refused_with_reason() {
     let server = Server::start(pki.server(dir.path())).await.unwrap();
     let url = format!("https://{}", server.client_addrs()[0]);
     let known = client(&url, pki.options());
-    known.put("a", "1").await.unwrap();
+    known.key("a").put("1").await.unwrap();
     assert_eq!(known.endpoint().unwrap().to_string(), url);
     check_untrusted_peers(&url, &pki).await;
     // The existing connection keeps working, and the refused clients have changed nothing.
-    assert_eq!(known.get("a").await.unwrap().unwrap().value, "1");
+    assert_eq!(known.key("a").get().await.unwrap().unwrap().value, "1");
     assert_eq!(server.client().revision(), 2);
     server.shutdown().await.unwrap();
 }
@@ -101,9 +101,9 @@ async fn untrusted_peers_are_refused_with_reason_on_etcd() {
     let pki = Pki::new();
     let process = Member::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
     let known = client(&process.tls_url(), pki.options());
-    known.put("a", "1").await.unwrap();
+    known.key("a").put("1").await.unwrap();
     check_untrusted_peers(&process.tls_url(), &pki).await;
-    assert_eq!((known.get("a").await.unwrap().unwrap().value, known.revision()), ("1".into(), 2));
+    assert_eq!((known.key("a").get().await.unwrap().unwrap().value, known.revision()), ("1".into(), 2));
 }
 
 /// An invalid option is reported by name when the client is created; TLS to a server without TLS is reported by the first call.
@@ -141,7 +141,7 @@ async fn invalid_options_are_named_in_errors() {
     refused(&format!("https://{}", server.client_addrs()[0]), pki.options(), &["not answer in TLS", "not speak TLS"]).await;
     // No login is needed while authentication is disabled.
     let options = RemoteOptions::default().with_user("root", "hunter2");
-    assert_eq!(client(&format!("http://{}", server.client_addrs()[0]), options).get("a").await.unwrap(), None);
+    assert_eq!(client(&format!("http://{}", server.client_addrs()[0]), options).key("a").get().await.unwrap(), None);
     server.shutdown().await.unwrap();
 }
 
@@ -165,7 +165,7 @@ async fn client_certificate_is_reloaded() {
     loop {
         gate.cut().await;
         gate.mend().await;
-        match client.get("a").await {
+        match client.key("a").get().await {
             Err(err) if err.to_string().contains("invalid peer certificate") => break,
             outcome => assert!(began.elapsed() < TIMEOUT, "{outcome:?}"),
         }
@@ -173,7 +173,7 @@ async fn client_certificate_is_reloaded() {
     replace(&pki.ca_file, &next.pem);
     replace(cert, &renewed.cert);
     replace(key, &renewed.key);
-    eventually("the new certificates are accepted", TIMEOUT, async || client.get("a").await).await;
+    eventually("the new certificates are accepted", TIMEOUT, async || client.key("a").get().await).await;
     put(&client, "a", "2").await;
     server.shutdown().await.unwrap();
 }
@@ -192,25 +192,25 @@ async fn user_logs_in_and_refreshes_token() {
     let (url, mut users) = (process.tls_url(), Users::of(&process).await);
     // Authentication is not enabled yet, so a client needs no valid user.
     let early = client(&url, user(&pki, "storage", "hunter2"));
-    early.put("storage/a", "1").await.unwrap();
+    early.key("storage/a").put("1").await.unwrap();
     users.enable().await;
     users.add("storage", "hunter2").await;
     users.add_role("storing", "storage/").await;
     users.grant("storage", "storing").await;
-    early.put("storage/a", "2").await.unwrap();
+    early.key("storage/a").put("2").await.unwrap();
 
     let is = |err: Error, what: ApplyError| {
         assert!(matches!(&err, Error::Apply(got) if *got == what), "{err}, wanted {what}");
         assert_eq!(err.kind(), ErrorKind::PermissionDenied);
     };
-    is(client(&url, user(&pki, "storage", "hunter3")).put("storage/b", "1").await.unwrap_err(), ApplyError::AuthFailed);
-    is(client(&url, user(&pki, "nobody", "hunter2")).put("storage/b", "1").await.unwrap_err(), ApplyError::AuthFailed);
-    is(client(&process.url(), RemoteOptions::default()).put("storage/b", "1").await.unwrap_err(), ApplyError::UserEmpty);
+    is(client(&url, user(&pki, "storage", "hunter3")).key("storage/b").put("1").await.unwrap_err(), ApplyError::AuthFailed);
+    is(client(&url, user(&pki, "nobody", "hunter2")).key("storage/b").put("1").await.unwrap_err(), ApplyError::AuthFailed);
+    is(client(&process.url(), RemoteOptions::default()).key("storage/b").put("1").await.unwrap_err(), ApplyError::UserEmpty);
 
     let storage = client(&url, user(&pki, "storage", "hunter2"));
-    assert_eq!(storage.get("storage/a").await.unwrap().unwrap().value, "2");
-    is(storage.put("elsewhere", "1").await.unwrap_err(), ApplyError::PermissionDenied);
-    is(storage.list("").await.unwrap_err(), ApplyError::PermissionDenied);
+    assert_eq!(storage.key("storage/a").get().await.unwrap().unwrap().value, "2");
+    is(storage.key("elsewhere").put("1").await.unwrap_err(), ApplyError::PermissionDenied);
+    is(storage.prefix("").list().await.unwrap_err(), ApplyError::PermissionDenied);
     let session = storage.session(60).await.unwrap();
     let lock = session.lock("storage/lock").await.unwrap();
     let watch = |prefix: &str, start| storage.watch(WatchCreateRequest::prefix(prefix).with_start_revision(start)).unwrap();
@@ -227,12 +227,12 @@ async fn user_logs_in_and_refreshes_token() {
             users.add_role(&format!("another-{round}"), "x/").await;
         }
         if round < 4 {
-            storage.put("storage/a", format!("round {round}")).await.unwrap();
+            storage.key("storage/a").put(format!("round {round}")).await.unwrap();
         } else {
             let mut late = watch("storage/", 1);
             let message = tokio::time::timeout(TIMEOUT, late.next()).await.unwrap().unwrap();
             assert!(matches!(message, Some(WatchMessage::Events(_))), "{message:?}");
-            storage.put("storage/a", format!("round {round}")).await.unwrap();
+            storage.key("storage/a").put(format!("round {round}")).await.unwrap();
         }
     }
     let mut values = Vec::new();
@@ -246,11 +246,11 @@ async fn user_logs_in_and_refreshes_token() {
     // Many concurrent requests share a single new token.
     users.disable().await;
     users.enable().await;
-    let writes = (0..32).map(|at| storage.put(format!("storage/many/{at}"), "1"));
+    let writes = (0..32).map(|at| storage.key(format!("storage/many/{at}")).put("1"));
     for outcome in futures_util::future::join_all(writes).await {
         outcome.unwrap();
     }
-    assert_eq!(storage.list("storage/many/").await.unwrap().kvs.len(), 32);
+    assert_eq!(storage.prefix("storage/many/").list().await.unwrap().kvs.len(), 32);
     assert!(!session.is_lost());
     lock.unlock().await.unwrap();
     session.close().await.unwrap();

@@ -35,7 +35,7 @@ async fn etcd_proxy(member: &Member, port: u16, flags: &[&str]) -> (Process, Cli
     command.args(["listen-addr", "advertise-client-url"].map(|flag| format!("--{flag}=127.0.0.1:{port}")));
     let process = Process::silent(command.args(flags));
     let client = remote(&[ports::url(port).parse().unwrap()]);
-    eventually("the proxy answers", TIMEOUT, async || client.get("any").await).await;
+    eventually("the proxy answers", TIMEOUT, async || client.key("any").get().await).await;
     (process, client)
 }
 
@@ -97,7 +97,7 @@ async fn errors_of_the_watch_stream_end_no_tenure() {
         server.inject(Fault::fail(passing).method("Range").count(2)).unwrap();
         server.drop_connections().await;
         until("the stream has failed", async || server.pending_faults() == 0).await;
-        client.get("a").await.unwrap();
+        client.key("a").get().await.unwrap();
         put(&client, "a", "").await;
         assert!(matches!(within(watcher.next()).await, Ok(Some(WatchMessage::Events(_)))));
     }
@@ -182,7 +182,7 @@ async fn session_lives_behind_etcds_proxy() {
 
     // The proxy's cache answers the get, the check and the failed swap with an old revision.
     put(&client, "later", "").await;
-    client.get("any").await.unwrap();
+    client.key("any").get().await.unwrap();
     assert!(client.txn(TxnRequest::new().when(Compare::create_revision_is("any", 0))).await.unwrap().succeeded);
     assert!(!client.key("any").compare_and_swap(1, "").await.unwrap().is_done());
     assert!(!session.is_lost());

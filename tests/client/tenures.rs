@@ -23,17 +23,17 @@ async fn registration_recovers_from_expiry_deletion_overwrite_and_restore() {
     for fault in 0..4 {
         match fault {
             0 => server.advance(Duration::from_secs(TTL as u64)).await.unwrap(),
-            1 => assert!(client.delete("nodes/a").await.unwrap()),
-            2 => drop(client.put("nodes/a", "without a lease").await.unwrap()),
+            1 => assert!(client.key("nodes/a").delete().await.unwrap()),
+            2 => drop(client.key("nodes/a").put("without a lease").await.unwrap()),
             _ => server.reset().await.unwrap(),
         }
         within(tenure.lost()).await;
         tenure = within(registration.registered()).await.unwrap();
-        let found = client.get("nodes/a").await.unwrap().unwrap();
+        let found = client.key("nodes/a").get().await.unwrap().unwrap();
         assert_eq!((&found.value[..], found.lease), (&b"up"[..], tenure.session().lease()));
     }
     registration.close().await.unwrap();
-    assert!(tenure.is_lost() && client.get("nodes/a").await.unwrap().is_none());
+    assert!(tenure.is_lost() && client.key("nodes/a").get().await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -96,7 +96,7 @@ async fn condition_of_an_ended_registration_stays_false() {
     let client = server.client();
     let registration = client.register("nodes/a", "up", TTL);
     let ended = within(registration.registered()).await.unwrap();
-    client.put("nodes/a", "taken").await.unwrap();
+    client.key("nodes/a").put("taken").await.unwrap();
     within(ended.lost()).await;
     let current = within(registration.registered()).await.unwrap();
     for (tenure, is_held) in [(ended, false), (current, true)] {
@@ -110,14 +110,14 @@ async fn new_value_keeps_the_tenure_and_outlasts_it() {
     let client = server.client();
     let registration = client.register("nodes/a", "up", TTL);
     let tenure = within(registration.registered()).await.unwrap();
-    let value = async || client.get("nodes/a").await.unwrap().unwrap().value;
+    let value = async || client.key("nodes/a").get().await.unwrap().unwrap().value;
     server.inject(Fault::fail(ApplyError::Timeout).method("Txn")).unwrap();
     server.inject(Fault::fail(ApplyError::NoSpace).method("Txn")).unwrap();
     registration.set_value("draining");
     harness::until("the value is written", async || value().await == "draining").await;
     assert!(!tenure.is_lost());
     assert!(client.txn(TxnRequest::new().when(tenure.held_condition())).await.unwrap().succeeded);
-    client.delete("nodes/a").await.unwrap();
+    client.key("nodes/a").delete().await.unwrap();
     within(tenure.lost()).await;
     within(registration.registered()).await.unwrap();
     assert_eq!(value().await, "draining");

@@ -22,7 +22,7 @@ fn increment(old: Option<&[u8]>) -> Option<Vec<u8>> {
 }
 
 async fn counter(client: &Client) -> i64 {
-    number(client.get("counter").await.unwrap().as_ref().map(|kv| &kv.value[..]))
+    number(client.key("counter").get().await.unwrap().as_ref().map(|kv| &kv.value[..]))
 }
 
 /// Competing increments write equal values, so only the transaction's marker key shows which increment was applied.
@@ -37,7 +37,7 @@ async fn increments_are_applied_exactly_once_despite_lost_responses() {
         let client = server.client().clone();
         tokio::spawn(async move {
             for _ in 0..10 {
-                let _ = client.update("counter", increment).await.unwrap();
+                let _ = client.key("counter").update(increment).await.unwrap();
             }
         })
     });
@@ -55,7 +55,7 @@ async fn fence_fails_commits_in_flight() {
     let committed = client.transact(|transaction| async move {
         transaction.get("a").await?;
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
-            let _ = client.update("counter", increment).await?;
+            let _ = client.key("counter").update(increment).await?;
         }
         transaction.put("a", "1");
         Ok(())
@@ -69,7 +69,7 @@ async fn unsettled_outcome_is_reported_as_unknown() {
     let server = TestServer::start().await.unwrap();
     server.inject(Fault::lose_response().method("Txn").prefix("counter")).unwrap();
     server.inject(Fault::fail(ApplyError::NoSpace).method("Txn").prefix("quorate-transaction/fence")).unwrap();
-    assert_eq!(server.client().update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(server.client().key("counter").update(increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_eq!(counter(server.client()).await, 1);
 }
 
@@ -92,7 +92,7 @@ async fn transfers_keep_the_sum_and_read_one_revision() {
         })
     };
     try_join_all((0..20).map(transfer)).await.unwrap();
-    assert_eq!(text(&client.list("").await.unwrap().kvs[..3]), "a=-20 b=10 c=10");
+    assert_eq!(text(&client.prefix("").list().await.unwrap().kvs[..3]), "a=-20 b=10 c=10");
 }
 
 #[tokio::test]
@@ -133,19 +133,19 @@ async fn update_keeps_the_lease_and_skips_equal_values() {
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     client.key("counter").put_with_lease("1", client.lease_grant(0, 3600).await.unwrap().id).await.unwrap();
-    let revision = client.update("counter", increment).await.unwrap().revision;
-    assert_eq!(client.update("counter", |old| old.map(<[u8]>::to_vec)).await.unwrap().revision, revision);
+    let revision = client.key("counter").update(increment).await.unwrap().revision;
+    assert_eq!(client.key("counter").update(|old| old.map(<[u8]>::to_vec)).await.unwrap().revision, revision);
     server.advance(Duration::from_secs(3600)).await.unwrap();
-    assert_eq!(client.get("counter").await.unwrap(), None);
+    assert_eq!(client.key("counter").get().await.unwrap(), None);
 }
 
 #[tokio::test]
 async fn user_without_access_to_the_marker_can_update() {
     let (cluster, alice) = cluster_with_alice([Permission::key("counter").with_access(permission::Type::Readwrite)]).await;
-    let _ = alice.update("counter", increment).await.unwrap();
+    let _ = alice.key("counter").update(increment).await.unwrap();
     cluster.inject(Fault::lose_response().method("Txn").prefix("counter").count(2)).unwrap();
-    assert_eq!(alice.update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
-    assert_eq!(alice.update("other", increment).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(alice.key("counter").update(increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(alice.key("other").update(increment).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
 
 #[tokio::test]
@@ -154,12 +154,12 @@ async fn full_store_settles_commits_and_accepts_deletions() {
     let (client, append) = (server.client(), |old: Option<&[u8]>| Some([old.unwrap_or_default(), b"x"].concat()));
     // Like etcd, apply the write that exceeds the quota, but respond with `NoSpace`.
     server.inject(Fault::lose_response_with(quorate::ApplyError::NoSpace).method("Txn")).unwrap();
-    let _ = client.update("a", append).await.unwrap();
+    let _ = client.key("a").update(append).await.unwrap();
     server.set_no_space(true).await.unwrap();
-    assert_eq!(client.update("a", append).await.unwrap_err().kind(), ErrorKind::NoSpace);
-    assert_eq!(client.get("a").await.unwrap().unwrap().value, "x");
-    let _ = client.update("a", |_| None).await.unwrap();
-    assert_eq!(client.get("a").await.unwrap(), None);
+    assert_eq!(client.key("a").update(append).await.unwrap_err().kind(), ErrorKind::NoSpace);
+    assert_eq!(client.key("a").get().await.unwrap().unwrap().value, "x");
+    let _ = client.key("a").update(|_| None).await.unwrap();
+    assert_eq!(client.key("a").get().await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -192,11 +192,11 @@ async fn listed_prefix_conflicts_with_additions_updates_and_deletions() {
         transaction.put("a/own", "0");
         let listed = text(&transaction.list("a/").await?);
         match attempts.fetch_add(1, Ordering::Relaxed) {
-            0 => drop(client.put("a/1", "1").await?),
-            1 => drop(client.put("a/2", "1").await?),
-            2 => drop(client.put("a/2", "2").await?),
-            3 => drop(client.delete("a/1").await?),
-            _ => drop(client.put("b", "elsewhere").await?),
+            0 => drop(client.key("a/1").put("1").await?),
+            1 => drop(client.key("a/2").put("1").await?),
+            2 => drop(client.key("a/2").put("2").await?),
+            3 => drop(client.key("a/1").delete().await?),
+            _ => drop(client.key("b").put("elsewhere").await?),
         }
         Ok(listed)
     });
@@ -231,7 +231,7 @@ async fn commit_to_a_full_store_has_an_unknown_outcome_if_the_marker_is_unreadab
     let server = TestServer::start().await.unwrap();
     server.inject(Fault::lose_response_with(ApplyError::NoSpace).method("Txn")).unwrap();
     server.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix("quorate-transaction/")).unwrap();
-    assert_eq!(server.client().update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(server.client().key("counter").update(increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_eq!(counter(server.client()).await, 1);
 }
 

@@ -27,7 +27,7 @@ const BUMP: u64 = 1_000_000;
 
 /// Puts a key, retrying on timeouts, because on a busy disk a put may exceed the request timeout.
 async fn put(client: &Client, key: String, value: Vec<u8>) {
-    insist_remotely(&key, || client.put(key.clone(), value.clone())).await;
+    insist_remotely(&key, || client.key(&key).put(value.clone())).await;
 }
 
 fn options(dir: &Path, bump: u64) -> RestoreOptions {
@@ -97,7 +97,7 @@ async fn restored_data_matches_backup() {
             }
         }
         Arc::into_inner(backups).unwrap().shutdown().await;
-        let listing = backup::list_verified(&dir).unwrap();
+        let listing = backup::Listing::verified(&backup::BackupConfig::new(&dir)).unwrap();
         assert!(listing.backups.iter().all(|backup| backup.soundness == Soundness::Verified), "{listing:?}");
         assert!(listing.backups.iter().any(|backup| backup.name == made.name));
         assert!(listing.backups.len() <= 2);
@@ -127,7 +127,7 @@ async fn restored_data_matches_backup() {
         let leases: std::collections::BTreeSet<i64> = expected.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
         let known = restored_client.leases().await.unwrap();
         assert!(leases.iter().all(|lease| known.contains(lease)), "round {round}: leases are missing");
-        assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, made.revision + 1);
+        assert_eq!(restored_client.key("after").put("1").await.unwrap().header.unwrap().revision, made.revision + 1);
         server.shutdown().await.unwrap();
 
         // An in-place restore with a revision bump has a higher revision than the backup.
@@ -143,7 +143,7 @@ async fn restored_data_matches_backup() {
             assert!(content(restored_client.range(all(0)).await.unwrap()) == expected, "round {round}: the contents differ");
             let mut watcher = restored_client.watch(build::watch("k/", "k0", made.revision + 1)).unwrap();
             assert_eq!(watcher.next().await.unwrap().unwrap(), WatchMessage::Compacted { revision });
-            assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, revision + 1);
+            assert_eq!(restored_client.key("after").put("1").await.unwrap().header.unwrap().revision, revision + 1);
             server.shutdown().await.unwrap();
         }
         std::fs::remove_dir_all(&at).unwrap();
@@ -162,7 +162,7 @@ async fn restored_data_matches_backup() {
 async fn schedule_creates_and_prunes_backups() {
     let home = tempfile::tempdir().unwrap();
     let server = Server::start(single_member_config(&home.path().join("data"))).await.unwrap();
-    server.client().put("a", "1").await.unwrap();
+    server.client().key("a").put("1").await.unwrap();
     let dir = home.path().join("backups");
     let mut config = BackupConfig::new(&dir);
     config.schedule = Some("* * * * * *".into());
@@ -170,8 +170,8 @@ async fn schedule_creates_and_prunes_backups() {
     config.keep = 2;
     let backups = Backups::start(&server, config.clone()).unwrap();
     assert!(matches!(Backups::start(&server, config.clone()), Err(Error::Locked { .. })));
-    let counters = server.metrics().counters.clone();
-    until("four scheduled backups", async || counters.backups.made.get() >= 4).await;
+    let metrics = server.metrics().clone();
+    until("four scheduled backups", async || harness::metric(&metrics.text(), "quorate_backups_made_total") >= 4).await;
     let status = backups.status().await.unwrap();
     assert!(status.next.is_some());
     assert!(status.last_try.unwrap().outcome.is_ok());
@@ -183,8 +183,8 @@ async fn schedule_creates_and_prunes_backups() {
     for metric in ["quorate_backups_made_total", "quorate_backups_failed_total 0", "quorate_backup_newest_age_seconds"] {
         assert!(text.contains(metric), "{metric} in {text}");
     }
-    assert!(counters.backups.newest() > 0);
-    let listing = backup::list_verified(&dir).unwrap();
+    assert!(harness::metric(&metrics.text(), "quorate_backup_newest_timestamp_seconds") > 0);
+    let listing = backup::Listing::verified(&backup::BackupConfig::new(&dir)).unwrap();
     assert_eq!(
         listing.backups.iter().map(|backup| (backup.revision, &backup.soundness)).collect::<Vec<_>>(),
         [(2, &Soundness::Verified); 2]
@@ -225,21 +225,24 @@ async fn full_disk_fails_only_the_backup() {
     assert_eq!(status.last_try.unwrap().outcome, Err(err.to_string()));
     assert_eq!(files(&dir), ["LOCK".to_owned(), "last-try".to_owned(), first.name.clone()]);
     // The failure is also recorded on disk, where the binary reads it.
-    assert_eq!(backup::list(&dir).unwrap().last_try.unwrap().outcome, Err(err.to_string()));
+    assert_eq!(backup::Listing::read(&backup::BackupConfig::new(&dir)).unwrap().last_try.unwrap().outcome, Err(err.to_string()));
     backups.shutdown().await;
 
     // A scheduled backup is retried until there is space.
     config.schedule = Some("* * * * * *".into());
     config.jitter = Duration::ZERO;
     let backups = Backups::start(&server, config).unwrap();
-    let counters = server.metrics().counters.clone();
-    until("two scheduled backups have failed", async || counters.backups.failed.get() >= 3).await;
-    assert_eq!((counters.backups.made.get(), backups.status().await.unwrap().backups), (1, vec![first.clone()]));
-    assert!(client.put("meanwhile", "1").await.is_ok());
+    let metrics = server.metrics().clone();
+    until("two scheduled backups have failed", async || harness::metric(&metrics.text(), "quorate_backups_failed_total") >= 3).await;
+    assert_eq!(
+        (harness::metric(&metrics.text(), "quorate_backups_made_total"), backups.status().await.unwrap().backups),
+        (1, vec![first.clone()])
+    );
+    assert!(client.key("meanwhile").put("1").await.is_ok());
     std::fs::remove_file(&ballast).unwrap();
-    until("a backup after space was freed", async || counters.backups.made.get() >= 2).await;
+    until("a backup after space was freed", async || harness::metric(&metrics.text(), "quorate_backups_made_total") >= 2).await;
     backups.shutdown().await;
-    let listing = backup::list_verified(&dir).unwrap();
+    let listing = backup::Listing::verified(&backup::BackupConfig::new(&dir)).unwrap();
     let newest = listing.backups.last().unwrap();
     assert_eq!((&newest.soundness, newest.revision), (&Soundness::Verified, client.revision()));
     server.shutdown().await.unwrap();
@@ -303,9 +306,9 @@ async fn etcd_snapshot_is_restored() {
     };
     assert_eq!(sorted(restored_client.leases().await.unwrap()), sorted(leases));
     let anna = restored_client.as_user("anna").unwrap();
-    anna.get("k/001").await.unwrap();
-    assert_eq!(anna.get("large").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
-    assert_eq!(anna.put("k/001", "").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    anna.key("k/001").get().await.unwrap();
+    assert_eq!(anna.key("large").get().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(anna.key("k/001").put("").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     server.shutdown().await.unwrap();
 
     // With a bump, which is the default, no revision is reused.
@@ -356,7 +359,7 @@ async fn etcd_snapshot_is_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cli_saves_lists_and_restores() {
     let mut member = Member::start(subject(), &[]).await;
-    remote(&member).put("a", "1").await.unwrap();
+    remote(&member).key("a").put("1").await.unwrap();
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("backups");
     let dir = dir.to_str().unwrap();
@@ -376,21 +379,21 @@ async fn cli_saves_lists_and_restores() {
     let args = [&["restore", path][..], &identity.each_ref().map(String::as_str)].concat();
     let (code, _, stderr) = quorate(&args);
     assert!(code == 1 && stderr.contains("in use"), "{stderr}");
-    remote(&member).put("b", "2").await.unwrap();
+    remote(&member).key("b").put("2").await.unwrap();
     member.kill();
     let (code, stdout, stderr) = quorate(&args);
     assert!(code == 0 && stdout.contains("at revision 1000000002 with 1 keys") && stdout.contains("warning: "), "{stdout}{stderr}");
     let aside = stdout.lines().find_map(|line| line.strip_prefix("the previous data is kept in ")).unwrap().to_owned();
     member.launch().await;
     let client = remote(&member);
-    assert_eq!((client.get("a").await.unwrap().unwrap().mod_revision, client.get("b").await.unwrap()), (2, None));
-    assert_eq!(client.put("c", "3").await.unwrap().header.unwrap().revision, 1_000_000_003);
+    assert_eq!((client.key("a").get().await.unwrap().unwrap().mod_revision, client.key("b").get().await.unwrap()), (2, None));
+    assert_eq!(client.key("c").put("3").await.unwrap().header.unwrap().revision, 1_000_000_003);
     member.kill();
     // The data that the restore moved aside is a complete data directory.
     let mut config = single_member_config(Path::new(&aside));
     config.name = member.name.clone();
     let server = Server::start(config).await.unwrap();
-    assert!(server.client().get("b").await.unwrap().is_some());
+    assert!(server.client().key("b").get().await.unwrap().is_some());
     server.shutdown().await.unwrap();
 
     let mut bytes = std::fs::read(&made).unwrap();
@@ -410,11 +413,11 @@ async fn restore_is_atomic() {
     let home = tempfile::tempdir().unwrap();
     let data = home.path().join("data");
     let server = Server::start(single_member_config(&data)).await.unwrap();
-    server.client().put("a", "1").await.unwrap();
+    server.client().key("a").put("1").await.unwrap();
     let backups = Backups::start(&server, BackupConfig::new(home.path().join("backups"))).unwrap();
     let made = backups.back_up().await.unwrap();
     assert!(matches!(restore(&made.path, &options(&data, 0)), Err(Error::Locked { .. })));
-    server.client().put("b", "1").await.unwrap();
+    server.client().key("b").put("1").await.unwrap();
     backups.shutdown().await;
     server.shutdown().await.unwrap();
 
@@ -430,8 +433,8 @@ async fn restore_is_atomic() {
     assert_eq!(files(&aside), ["member"]);
     let server = Server::start(single_member_config(&data)).await.unwrap();
     assert_eq!((server.cluster_id(), server.member_id()), (restored.cluster_id, restored.member_id));
-    assert!(server.client().get("a").await.unwrap().is_some());
-    assert!(server.client().get("b").await.unwrap().is_none());
+    assert!(server.client().key("a").get().await.unwrap().is_some());
+    assert!(server.client().key("b").get().await.unwrap().is_none());
     server.shutdown().await.unwrap();
 }
 
@@ -466,7 +469,7 @@ async fn restored_cluster_accepts_new_member() {
     assert!(!clusters.contains(&old_cluster));
     let mut servers = start_all(|at| config(at, 3)).await;
     let writer = servers[1].client();
-    until("a write", async || writer.put("after", "1").await.is_ok()).await;
+    until("a write", async || writer.key("after").put("1").await.is_ok()).await;
 
     let mut cluster = ClusterClient::new(channel(&servers[0]));
     let add = MemberAddRequest { peer_urls: vec![url(ports[3])], is_learner: false };

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use harness::in_process::{config, insist, member_config, ports, put, retry_if, single_member_config, start_all, stop_all};
 use harness::{build, until, until_within};
+use quorate::internals::proto::internal::Command;
+use quorate::internals::proto::internal::command::Op;
+use quorate::internals::proto::peer::ProposeRequest;
+use quorate::internals::proto::peer::proposed::Outcome;
 use quorate::proto::etcdserverpb::response_op::Response;
 use quorate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
-use quorate::proto::internal::Command;
-use quorate::proto::internal::command::Op;
-use quorate::proto::peer::ProposeRequest;
-use quorate::proto::peer::proposed::Outcome;
 use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
 
 use crate::common::{connect_peer, to};
@@ -23,7 +23,7 @@ fn stall_tolerant_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
 }
 
 async fn get(client: &Client, key: &str) -> Option<String> {
-    let kv = insist("a get", || client.get(key.to_owned())).await;
+    let kv = insist("a get", || client.key(key).get()).await;
     kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }
 
@@ -206,7 +206,7 @@ async fn only_serializable_reads_work_without_quorum() {
     let own = RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
     assert_eq!(client.range(own).await.unwrap().count, 1);
     // The member refuses the call or times out, depending on whether it has noticed yet that it has no quorum.
-    for err in [client.get("key").await.unwrap_err(), client.put("key", "other").await.unwrap_err()] {
+    for err in [client.key("key").get().await.unwrap_err(), client.key("key").put("other").await.unwrap_err()] {
         assert!(matches!(err.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown), "{err}");
     }
 }
@@ -222,7 +222,7 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     let mut written = 0;
     let before_alarm = std::time::Instant::now();
     loop {
-        match follower.put(format!("large {written}"), vec![b'x'; 100_000]).await {
+        match follower.key(format!("large {written}")).put(vec![b'x'; 100_000]).await {
             Ok(_) => written += 1,
             Err(Error::Apply(ApplyError::NoSpace)) => break,
             // A write that was forwarded again to a new leader may or may not have been applied.
@@ -232,7 +232,7 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     }
     assert!(!follower.last_alarms().is_empty());
     for key in 0..written {
-        insist("a delete", || follower.delete(format!("large {key}"))).await;
+        insist("a delete", || follower.key(format!("large {key}")).delete()).await;
     }
     let revision = insist("a read", || follower.range(build::range("first", ""))).await.header.unwrap().revision;
     insist("a compaction", || async {
@@ -265,7 +265,7 @@ async fn stop_member_over_its_quota(dir: &Path, ports: &[u16; 3]) -> Vec<Server>
     let last = servers[2].client();
     until("the alarm is raised", async || {
         // The alarm is the outcome that counts, whichever put raises it.
-        let _ = last.put("key", vec![b'x'; 100_000]).await;
+        let _ = last.key("key").put(vec![b'x'; 100_000]).await;
         !last.last_alarms().is_empty()
     })
     .await;
@@ -320,7 +320,7 @@ async fn member_that_missed_a_compaction_raises_no_quota_alarm() {
     let late = Server::start(config(2)).await.unwrap();
     let client = late.client();
     let is_transient = |err: &Error| err.kind() != ErrorKind::NoSpace;
-    let write = retry_if("the put", is_transient, || client.put("other", "small"));
+    let write = retry_if("the put", is_transient, || client.key("other").put("small"));
     let start_other = async { Server::start(config(0)).await.unwrap() };
     let (_, other) = tokio::join!(biased; write, start_other);
 

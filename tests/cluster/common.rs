@@ -7,8 +7,8 @@ pub use harness::in_process::channel;
 use harness::in_process::insist;
 use harness::ports::url;
 use harness::until;
-use quorate::proto::peer::peer_client::PeerClient;
-use quorate::storage::wal;
+use quorate::internals::proto::peer::peer_client::PeerClient;
+use quorate::internals::storage::wal;
 use quorate::{Client, Server};
 use tonic::transport::Channel;
 
@@ -42,7 +42,7 @@ pub async fn until_purged(dir: &Path, names: &[&str], index: u64, client: &Clien
         }
         // The state is synced every few seconds if there are new entries, and the log is purged after a sync. This deletion adds an
         // entry without changing any key.
-        insist("a deletion", || client.delete("none")).await;
+        insist("a deletion", || client.key("none").delete()).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
         false
     })

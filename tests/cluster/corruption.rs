@@ -11,12 +11,12 @@ use harness::in_process::{insist, ports, single_member_config, start_all, stop_a
 use harness::ports::{free_port, url};
 use harness::{build, etcd_tools, in_process, until};
 use quorate::config::ClusterState;
+use quorate::internals::storage::history::{History, HistoryOptions};
+use quorate::internals::storage::sled::Sled;
+use quorate::internals::storage::{Backend, Record};
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::etcdserverpb::{AlarmMember, AlarmType, MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest};
-use quorate::storage::history::{History, HistoryOptions};
-use quorate::storage::sled::Sled;
-use quorate::storage::{Backend, Record};
 use quorate::{ApplyError, Client, Config, Error, Server};
 
 use crate::common::{channel, files, metric, until_purged};
@@ -36,14 +36,14 @@ fn member_dir(dir: &Path, at: usize) -> PathBuf {
 
 async fn write(client: &Client, prefix: &str, keys: usize) {
     for key in 0..keys {
-        insist("a put", || client.put(format!("{prefix}{key:04}"), vec![b'v'; 300])).await;
+        insist("a put", || client.key(format!("{prefix}{key:04}")).put(vec![b'v'; 300])).await;
     }
 }
 
 /// Waits until all members have the same revision, and asserts that their histories are equal up to it.
 async fn assert_consistent(servers: &[&Server]) {
     let clients: Vec<Client> = servers.iter().map(|server| server.client()).collect();
-    let revision = insist("a put", || clients[0].put("last", "one")).await.header.unwrap().revision;
+    let revision = insist("a put", || clients[0].key("last").put("one")).await.header.unwrap().revision;
     let mut hashes = Vec::new();
     for client in &clients {
         until("a member catches up", async || client.revision() >= revision).await;
@@ -182,7 +182,7 @@ async fn damaged_state_is_fetched_from_peers() {
     let other = start(1).await.unwrap();
     assert_consistent(&[&other, &back]).await;
     let client = back.client();
-    assert!(insist("a get", || client.get("without 2 0009")).await.is_some());
+    assert!(insist("a get", || client.key("without 2 0009").get()).await.is_some());
     stop_all(vec![other, back]).await;
 }
 
@@ -210,7 +210,7 @@ async fn single_member_with_damaged_state_fails_to_start() {
     let dir = tempfile::tempdir().unwrap();
     let config = single_member_config(dir.path());
     let server = Server::start(config.clone()).await.unwrap();
-    server.client().put("a", "1").await.unwrap();
+    server.client().key("a").put("1").await.unwrap();
     server.shutdown().await.unwrap();
     let state = std::fs::read_dir(dir.path().join("member/state"))
         .unwrap()
@@ -355,18 +355,18 @@ async fn returning_member_breaks_hash_tie() {
     let wrong = Server::start(comparing(2)).await.unwrap();
     servers.pop().unwrap().shutdown().await.unwrap();
     let client = servers[0].client();
-    let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
+    let revision = insist("a put", || client.key("x").put("y")).await.header.unwrap().revision;
     until("the member has this revision", async || wrong.client().revision() >= revision).await;
     insist("compacting", || client.compact(revision)).await;
     // Each comparison skips the stopped member.
     let compared = || [&servers[0], &wrong].map(|server| metric(server, "quorate_corruption_compared_total")).iter().sum::<u64>();
     until("the hashes were compared five times", async || compared() >= 5).await;
     assert_eq!(client.last_alarms(), []);
-    insist("a put", || client.put("x", "z")).await;
+    insist("a put", || client.key("x").put("z")).await;
     let back = Server::start(comparing(1)).await.unwrap();
     let expected = [AlarmMember { member_id: wrong.member_id(), alarm: AlarmType::Corrupt as i32 }];
     until("the alarm names the diverged member", async || client.last_alarms() == expected).await;
-    insist("a put", || client.put("x", "on")).await;
+    insist("a put", || client.key("x").put("on")).await;
     servers.extend([back, wrong]);
     stop_all(servers).await;
 }
@@ -399,7 +399,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
         })
         .await;
     }
-    let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
+    let revision = insist("a put", || client.key("x").put("y")).await.header.unwrap().revision;
     until("the member has this revision", async || wrong.client().revision() >= revision).await;
     if matches!(detection, Detection::AtCompaction) {
         insist("compacting", || client.compact(revision)).await;
@@ -413,18 +413,19 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     assert!(mismatches >= 1);
     // The diverged member refuses every kind of request.
     let refused = |err: Error| assert!(matches!(err, Error::Apply(ApplyError::Corrupt)), "{err}");
-    until("the member refuses clients", async || matches!(wrong.client().get("x").await, Err(Error::Apply(ApplyError::Corrupt)))).await;
+    until("the member refuses clients", async || matches!(wrong.client().key("x").get().await, Err(Error::Apply(ApplyError::Corrupt))))
+        .await;
     let own = RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
     refused(wrong.client().range(own).await.unwrap_err());
-    refused(wrong.client().get("x").await.unwrap_err());
-    refused(wrong.client().put("x", "z").await.unwrap_err());
+    refused(wrong.client().key("x").get().await.unwrap_err());
+    refused(wrong.client().key("x").put("z").await.unwrap_err());
     refused(wrong.client().backup().await.map(drop).unwrap_err());
     // The other members continue, with one of them as the leader.
     until("another member is the leader", async || client.last_status().leader != id && client.last_status().leader != 0).await;
     // The diverged member's watches were closed before they delivered any new event.
     refused(watch.next().await.unwrap_err());
-    insist("a put", || client.put("w", "on")).await;
-    assert!(insist("a get", || client.get("w")).await.is_some());
+    insist("a put", || client.key("w").put("on")).await;
+    assert!(insist("a get", || client.key("w").get()).await.is_some());
     if matches!(remedy, Remedy::Removed) {
         // The alarm stays until it is disarmed, and does not affect the remaining members.
         let admin = ClusterClient::new(channel(&servers[0]));
@@ -433,7 +434,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
         let _ = wrong.shutdown().await;
         assert_eq!(client.last_alarms(), expected);
         for other in [&clients["a"], &clients["b"]] {
-            insist("a put", || other.put("x", "without it")).await;
+            insist("a put", || other.key("x").put("without it")).await;
         }
         assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
         assert_consistent(&[&servers[0], &servers[1]]).await;
@@ -445,7 +446,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     let back = Server::start(comparing(2)).await.unwrap();
     assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
     assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
-    until("the member serves clients", async || back.client().get("w").await.is_ok()).await;
+    until("the member serves clients", async || back.client().key("w").get().await.is_ok()).await;
     assert_consistent(&[&servers[0], &servers[1], &back]).await;
     servers.push(back);
     stop_all(servers).await;
@@ -475,7 +476,7 @@ async fn member_that_lost_its_data_is_refused_by_peers() {
     assert!(failed.contains(&format!("etcdctl member remove {id:x}")), "{failed}");
     let _ = without.shutdown().await;
     let client = others[0].client();
-    assert!(insist("a get", || client.get("k0009")).await.is_some());
+    assert!(insist("a get", || client.key("k0009").get()).await.is_some());
     assert_consistent(&[&others[0], &others[1]]).await;
     stop_all(others.into()).await;
 }

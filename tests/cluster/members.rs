@@ -555,7 +555,7 @@ async fn all_members_are_replaced_under_load() {
                         break;
                     }
                     let key = format!("{round}/{at}/{number}");
-                    if client.put(key.clone(), "x").await.is_ok() {
+                    if client.key(&key).put("x").await.is_ok() {
                         written.push(key);
                     }
                     tokio::time::sleep(Duration::from_millis(5)).await;

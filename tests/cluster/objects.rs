@@ -32,7 +32,7 @@ async fn unlocked<T>(mut act: impl AsyncFnMut() -> Result<T, Error>) -> T {
 
 /// Creates a key, retrying on timeouts, because on a busy disk the request may exceed its timeout. Only one attempt creates a revision.
 async fn create(client: &Client, key: String, value: Vec<u8>) {
-    let created = harness::in_process::insist_remotely(&key, || client.create(key.clone(), value.clone()));
+    let created = harness::in_process::insist_remotely(&key, || client.key(&key).create(value.clone()));
     let _ = tokio::time::timeout(TIMEOUT, created).await.expect("the key is created in time");
 }
 
@@ -97,8 +97,8 @@ async fn store_keeps_backups_like_a_directory() {
         assert_eq!((newest.revision, newest.cluster_id), (22, Some(server.cluster_id())));
         let mut listed = backups.status().await.unwrap().backups;
         // A process that takes no backups gets the same list with the same options.
-        assert_eq!(backup::list_with(&config.dir, &config.store_options).unwrap().backups, listed);
-        let read = backup::list_verified_with(&config.dir, &config.store_options).unwrap().backups;
+        assert_eq!(backup::Listing::read(&config).unwrap().backups, listed);
+        let read = backup::Listing::verified(&config).unwrap().backups;
         let sound = read.iter().filter(|backup| backup.soundness == Soundness::Verified).map(|backup| &backup.name);
         assert_eq!(sound.collect::<Vec<_>>(), [&created[1].name, &created[2].name]);
         if is_store {
@@ -111,7 +111,7 @@ async fn store_keeps_backups_like_a_directory() {
         }
         assert_eq!(listed, created[1..]);
         assert_eq!(backups.status().await.unwrap().last_try.unwrap().outcome, Ok(newest.name.clone()));
-        assert!(server.metrics().counters.backups.newest() > 0);
+        assert!(harness::metric(&server.metrics().text(), "quorate_backup_newest_timestamp_seconds") > 0);
         backups.shutdown().await;
         // A new instance finds the record of the last attempt.
         let again = unlocked(async || Backups::start(&server, config.clone())).await;
@@ -164,13 +164,19 @@ async fn store_failure_costs_only_one_backup() {
         let why = backups.back_up().await.unwrap_err();
         assert!(why.to_string().contains(word) && !why.to_string().contains(SECRET), "{fault:?}: {why}");
         assert_eq!(matches!(why, Error::Corrupt { .. }), fault == Fault::Damage, "{why:?}");
-        server.client().put("meanwhile", "1").await.unwrap();
+        server.client().key("meanwhile").put("1").await.unwrap();
         store.set(Fault::None);
         // No object or partial upload remains. Poll, because a request that was in flight at the failure may take a moment to finish.
         until("nothing is left", async || store.objects() == before && store.uploads() == 0).await;
         assert_eq!(backups.status().await.unwrap().last_try.unwrap().outcome, Err(why.to_string()));
     }
-    assert_eq!((server.metrics().counters.backups.made.get(), server.metrics().counters.backups.failed.get()), (1, 5));
+    assert_eq!(
+        (
+            harness::metric(&server.metrics().text(), "quorate_backups_made_total"),
+            harness::metric(&server.metrics().text(), "quorate_backups_failed_total")
+        ),
+        (1, 5)
+    );
     // Occasional lost connections are retried, for uploads and downloads.
     store.set(Fault::Cut(2));
     let second = default_timeout.back_up().await.unwrap();
@@ -222,7 +228,7 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
             () = hangs => {}
         }
     }
-    node.client().put("volumes/a", "3 replicas").await.unwrap();
+    node.client().key("volumes/a").put("3 replicas").await.unwrap();
     // The shutdown finishes within its time limit, which is far below the request timeout, and reports nothing as interrupted.
     node.shutdown_within(TIMEOUT).await.unwrap();
 
@@ -239,11 +245,11 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
     assert!(node.backups().await.unwrap().backups.contains(&created) && node.health_json()["backups"]["newestAt"].is_u64());
     let before = node.cluster_id();
     node.shutdown().await.unwrap();
-    let restored = unlocked(async || quorate::embed::restore(&created.path, &config, backup::BUMP_REVISION)).await;
+    let restored = unlocked(async || quorate::embed::restore(&created.path, &config, &RestoreOptions::new(""))).await;
     assert_eq!(Some(restored.server.from_cluster_id), created.cluster_id);
     let node = unlocked(async || Node::start(config.clone()).await).await;
     assert_ne!(node.cluster_id(), before);
-    until("the restored key", async || node.client().get("volumes/a").await.is_ok_and(|found| found.is_some())).await;
+    until("the restored key", async || node.client().key("volumes/a").get().await.is_ok_and(|found| found.is_some())).await;
     // The new cluster sees the backup of the lost cluster, and has no backups of its own.
     let status = node.backups().await.unwrap();
     assert_eq!(status.backups, [created]);
@@ -399,7 +405,15 @@ async fn binary_saves_lists_and_restores_with_a_store() {
     store.set(Fault::Away);
     let (code, _, why) = quorate(&store, &["backup", "save", &url, "--endpoints", &at]);
     assert!(code == 1 && why.contains(&url) && !why.contains(SECRET), "{why}");
-    assert!(matches!(backup::list(home.path().join("none")), Err(Error::Io { .. })));
-    assert_eq!(backup::list_verified(home.path()).unwrap().backups.iter().filter(|one| one.soundness != Soundness::Verified).count(), 0);
+    assert!(matches!(backup::Listing::read(&backup::BackupConfig::new(home.path().join("none"))), Err(Error::Io { .. })));
+    assert_eq!(
+        backup::Listing::verified(&backup::BackupConfig::new(home.path()))
+            .unwrap()
+            .backups
+            .iter()
+            .filter(|one| one.soundness != Soundness::Verified)
+            .count(),
+        0
+    );
     server.shutdown().await.unwrap();
 }

@@ -10,7 +10,7 @@ use harness::in_process::single_member_config;
 use harness::pb::{HashKvRequest, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest};
 use harness::ports::free_port;
 use harness::{Cluster, Kind, Member, nodes, until, until_logged};
-use quorate::backup::{BUMP_REVISION, InspectOptions, RestoreOptions, inspect, restore};
+use quorate::backup::{InspectOptions, RestoreOptions, inspect, restore};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::{Error, Server};
 
@@ -19,8 +19,8 @@ async fn visit(data_dir: &Path, wal_dir: Option<&Path>) -> Result<i64, String> {
     let mut config = single_member_config(data_dir);
     config.wal_dir = wal_dir.map(Into::into);
     let server = Server::start(config).await.map_err(|error| error.to_string())?;
-    server.client().put("visits", "").await.unwrap();
-    let visits = server.client().get("visits").await.unwrap().unwrap().version;
+    server.client().key("visits").put("").await.unwrap();
+    let visits = server.client().key("visits").get().await.unwrap().unwrap().version;
     server.shutdown().await.unwrap();
     Ok(visits)
 }
@@ -110,15 +110,17 @@ async fn node_keeps_a_separate_wal_dir_after_a_restore() {
     (config.peer_port, config.client_port, config.join) = (free_port(), free_port(), vec!["127.0.0.1".into()]);
     for round in 1..=3 {
         if round == 3 {
-            quorate::embed::restore(saved(&config.data_dir), &config, 0).unwrap();
+            let mut without_bump = RestoreOptions::new("");
+            without_bump.bump_revision = 0;
+            quorate::embed::restore(saved(&config.data_dir), &config, &without_bump).unwrap();
         }
         let node = Node::start(config.clone()).await.unwrap();
         node.availability().wait_for(|now| now.access == quorate::embed::Access::ReadWrite).await.unwrap();
-        node.client().put("visits", "").await.unwrap();
-        assert_eq!(node.client().get("visits").await.unwrap().unwrap().version, round);
+        node.client().key("visits").put("").await.unwrap();
+        assert_eq!(node.client().key("visits").get().await.unwrap().unwrap().version, round);
         node.shutdown().await.unwrap();
         assert!(!config.data_dir.join("server/member/wal").exists());
-        quorate::log_dump::print(&config.data_dir.join("server/member/wal"), 0, false, &mut Vec::new()).unwrap();
+        quorate::internals::print_log(&config.data_dir.join("server/member/wal"), 0, false, &mut Vec::new()).unwrap();
     }
     assert_eq!(fs::read_dir(dir.path().join("logs")).unwrap().count(), 2);
 }
@@ -307,7 +309,7 @@ async fn surviving_node_is_saved_and_restored() {
         nodes::put(running[0].client(), &format!("key/{number}"), "written").await;
     }
     nodes::stop_all(running).await;
-    quorate::embed::restore(saved(&configs[2].data_dir), &configs[2], BUMP_REVISION).unwrap();
+    quorate::embed::restore(saved(&configs[2].data_dir), &configs[2], &RestoreOptions::new("")).unwrap();
     let third = nodes::start(&configs[2]).await.unwrap();
     nodes::put(third.client(), "alone", "written").await;
     for number in 0..20 {

@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use harness::in_process::{insist, ports, start_all, stop_all};
 use harness::{build, in_process, until};
 use quorate::client::WatchMessage;
+use quorate::internals::proto::internal::{LogId, Vote};
+use quorate::internals::proto::peer::install_snapshot_response::Outcome;
+use quorate::internals::proto::peer::{
+    AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest, append_response,
+};
+use quorate::internals::storage::wal;
 use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
-use quorate::proto::internal::{LogId, Vote};
-use quorate::proto::peer::install_snapshot_response::Outcome;
-use quorate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest, append_response};
-use quorate::storage::wal;
 use quorate::{Client, Config, Server};
 use tokio::io::AsyncReadExt;
 
@@ -36,7 +38,7 @@ async fn write(client: &Client, prefix: &str, keys: usize) {
     for chunk in (0..keys).collect::<Vec<_>>().chunks(AT_ONCE) {
         let puts = chunk.iter().map(|key| {
             let (key, value) = (format!("{prefix}{key:06}"), vec![b'v'; 500]);
-            async move { insist("a put", || client.put(key.clone(), value.clone())).await }
+            async move { insist("a put", || client.key(&key).put(value.clone())).await }
         });
         futures_util::future::join_all(puts).await;
     }
@@ -58,7 +60,7 @@ async fn local_pairs(client: &Client, revision: i64) -> Vec<(Vec<u8>, Vec<u8>, i
 /// Waits until all members have the same revision, and asserts that their data is equal.
 async fn assert_equal(servers: &[&Server]) -> i64 {
     let clients: Vec<Client> = servers.iter().map(|server| server.client()).collect();
-    let revision = insist("a put", || clients[0].put("last", "one")).await.header.unwrap().revision;
+    let revision = insist("a put", || clients[0].key("last").put("one")).await.header.unwrap().revision;
     for client in &clients {
         until("a member catches up", async || client.revision() >= revision).await;
     }
@@ -89,7 +91,7 @@ async fn member_behind_the_log_gets_a_snapshot() {
     let put = PutRequest { key: "leased".into(), value: "x".into(), lease, ..Default::default() };
     insist("a put with a lease", || client.put_with(put.clone())).await;
     for key in 0..50 {
-        insist("a deletion", || client.delete(format!("early/{key:06}"))).await;
+        insist("a deletion", || client.key(format!("early/{key:06}")).delete()).await;
     }
     let compacted = client.revision() - 20;
     insist("a compaction", || client.compact(compacted)).await;
@@ -135,9 +137,9 @@ async fn member_behind_the_log_gets_a_snapshot() {
     // The leases exist, and the member works normally.
     let left = insist("a lease's TTL", || late.lease_time_to_live(lease)).await.unwrap();
     assert!(left.remaining > 500 && left.keys.len() == 1, "{left:?}");
-    insist("a put here", || late.put("here", "too")).await;
+    insist("a put here", || late.key("here").put("too")).await;
     let mut watch = late.watch(build::watch("after", "", 0)).unwrap();
-    insist("a put there", || client.put("after", "it")).await;
+    insist("a put there", || client.key("after").put("it")).await;
     assert!(matches!(watch.next().await.unwrap().unwrap(), WatchMessage::Events(events) if events.len() == 1));
 
     // The member restarts from its own data, without another snapshot, and leaves no temporary files.
@@ -203,7 +205,7 @@ async fn broken_connection_resumes_the_snapshot() {
     until("the member has some data", async || lost.client().revision() > 1).await;
     lost.shutdown().await.unwrap();
     for key in 0..KEYS {
-        insist("a put", || client.put(format!("{key}"), vec![b'v'; VALUE])).await;
+        insist("a put", || client.key(format!("{key}")).put(vec![b'v'; VALUE])).await;
     }
     wait_for_purge(dir.path(), &client).await;
     let cut_before = cuts.load(Ordering::Relaxed);
@@ -224,7 +226,7 @@ async fn chunks_are_accepted_once_and_in_order() {
     let mut config = config(dir.path(), &ports, 0);
     config.initial_cluster = String::new();
     let server = Server::start(config.clone()).await.unwrap();
-    server.client().put("key", "value").await.unwrap();
+    server.client().key("key").put("value").await.unwrap();
     let put = async |id: u64, term: u64, offset: u64, bytes: &'static [u8], crc32c: u32| {
         let request = PutSnapshotRequest { id, term, offset, bytes: bytes.into(), crc32c };
         let answer = connect_peer(ports[0]).await.put_snapshot(to(&server, request)).await.unwrap().into_inner();
@@ -254,7 +256,7 @@ async fn chunks_are_accepted_once_and_in_order() {
     let reason = install(5, 6).await;
     assert!(reason.contains("incoming-0000000000000005"), "{reason}");
     assert_eq!(put(7, 9, 0, b"new", sum(b"new")).await, (3, false), "a new attempt");
-    assert_eq!(server.client().get("key").await.unwrap().unwrap().value, "value");
+    assert_eq!(server.client().key("key").get().await.unwrap().unwrap().value, "value");
     server.shutdown().await.unwrap();
     // A shutdown removes the file of an unfinished transfer. If a crash leaves the file behind, the next start removes it.
     let incoming = || files(&dir.path().join("a/member")).iter().filter(|name| name.starts_with("incoming")).count();
@@ -273,7 +275,7 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
     servers.pop().unwrap().shutdown().await.unwrap();
     let (client, mut peer) = (servers[0].client(), connect_peer(ports[0]).await);
     let leader = servers[0].member_id();
-    insist("a put", || client.put("key", "in the snapshot")).await;
+    insist("a put", || client.key("key").put("in the snapshot")).await;
     let (mut chunks, mut size, mut last) = (Vec::new(), 0, None);
     while last.is_none() {
         let request = GetSnapshotRequest { id: 1, offset: size, is_sha256_optional: true };
@@ -283,7 +285,7 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
         size += chunk.bytes.len() as u64;
         last = if chunk.end { chunk.last } else { None };
     }
-    insist("a put", || client.put("key", "after it")).await;
+    insist("a put", || client.key("key").put("after it")).await;
     stop_all(servers).await;
     let log = wal::dump(dir.path().join("a/member/wal")).unwrap().1.entries(0..u64::MAX, usize::MAX).unwrap();
     let entry = |entry: wal::LogEntry| LogEntry { id: Some(LogId { term: entry.id.term, index: entry.id.index }), payload: entry.payload };

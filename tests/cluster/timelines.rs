@@ -33,7 +33,7 @@ async fn run_and_save(data_dir: &Path, store: &Path, keep: usize) -> BackupInfo 
 }
 
 fn stored(store: &Path) -> Vec<BackupInfo> {
-    backup::list(store).unwrap().backups
+    backup::Listing::read(&backup::BackupConfig::new(store)).unwrap().backups
 }
 
 fn latest(store: &Path) -> Result<BackupInfo, String> {
@@ -212,7 +212,7 @@ async fn node_that_starts_empty_warns_of_its_backups() {
     assert_eq!(stored(&store), [good.clone(), empty]);
     node.shutdown().await.unwrap();
 
-    let revisions = [(); 2].map(|()| embed::restore(&good.path, &configs[0], BUMP_REVISION).unwrap().server.revision);
+    let revisions = [(); 2].map(|()| embed::restore(&good.path, &configs[0], &RestoreOptions::new("")).unwrap().server.revision);
     assert_eq!(revisions, [good.revision + BUMP, good.revision + 2 * BUMP]);
 }
 
@@ -240,7 +240,7 @@ async fn files_that_root_creates_get_the_owner_of_their_directory() {
     for wal_dir in [None, Some(service.join("log"))] {
         options.wal_dir = wal_dir;
         restore(&file, &options).unwrap();
-        embed::restore(&file, &node, BUMP_REVISION).unwrap();
+        embed::restore(&file, &node, &RestoreOptions::new("")).unwrap();
         check_owner(&service);
     }
 

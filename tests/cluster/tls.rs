@@ -66,7 +66,7 @@ async fn client_certificates_are_verified() {
         put(&mut kv, PutRequest { key: format!("k{at}").into(), value: vec![at; 1 << 20].into(), ..Default::default() }).await;
     }
     let all = kv.range(RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }).await.unwrap().into_inner();
-    assert_eq!((all.count, server.client().get("k7").await.unwrap().unwrap().value.len()), (16, 1 << 20));
+    assert_eq!((all.count, server.client().key("k7").get().await.unwrap().unwrap().value.len()), (16, 1 << 20));
 
     let (other, expired) = (Ca::new("another CA").sign("a client", &[]), pki.ca.sign_expired("a client", &[]));
     let none = refused(&tls_client(None)).await;
@@ -102,7 +102,7 @@ async fn one_address_serves_with_and_without_tls() {
     for round in 0..4 {
         let mut secure = kv(&TlsClient::new(addr, &pki.ca, Some(&client)));
         let mut plain = KvClient::new(Endpoint::from_shared(format!("http://{addr}")).unwrap().connect().await.unwrap());
-        insist("a put", || own.put(format!("{round}"), "")).await;
+        insist("a put", || own.key(format!("{round}")).put("")).await;
         let get = RangeRequest { key: format!("{round}").into(), ..Default::default() };
         assert_eq!(secure.range(get.clone()).await.unwrap().into_inner().count, 1);
         assert_eq!(plain.range(get).await.unwrap().into_inner().count, 1);
@@ -187,13 +187,13 @@ async fn members_with_generated_certificates() {
     };
     let mut servers = start_all(generated).await;
     let client = servers[0].client();
-    insist("a put", || client.put("k", "v")).await;
+    insist("a put", || client.key("k").put("v")).await;
     let cert = generated(2).data_dir.unwrap().join("fixtures/peer/cert.pem");
     let before = std::fs::read(&cert).unwrap();
     servers.pop().unwrap().shutdown().await.unwrap();
     servers.push(Server::start(generated(2)).await.unwrap());
     let back = servers[2].client();
-    assert!(insist("a get", || back.get("k")).await.is_some());
+    assert!(insist("a get", || back.key("k").get()).await.is_some());
     assert_eq!(std::fs::read(&cert).unwrap(), before);
     stop_all(servers).await;
 }
@@ -327,7 +327,7 @@ async fn members_use_tls_between_each_other() {
     pki.ca.sign("c", &["localhost", "127.0.0.1"]).write(pki.dir.path(), "server");
     servers.push(Server::start(member(&pki, dir.path(), &ports, 2)).await.unwrap());
     let back = servers[2].client();
-    assert!(insist("a get", || back.get("without c")).await.is_some());
+    assert!(insist("a get", || back.key("without c").get()).await.is_some());
     stop_all(servers).await;
 }
 
@@ -344,10 +344,10 @@ async fn member_with_untrusted_certificate_cannot_join() {
     let (pki, other, dir, ports) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| member([&pki, &pki, &other][at], dir.path(), &ports, at)).await;
     for client in [servers[0].client(), servers[1].client()] {
-        insist("a put", || client.put("k", "v")).await;
+        insist("a put", || client.key("k").put("v")).await;
     }
     assert_eq!(servers[2].client().revision(), 1, "the refused member has received data");
-    assert!(servers[2].client().get("k").await.is_err());
+    assert!(servers[2].client().key("k").get().await.is_err());
     stop_all(servers).await;
 }
 

@@ -322,7 +322,7 @@ async fn our_client_accepts(url: &str, root: &Path) -> bool {
     let mut options = RemoteOptions::default();
     (options.tls.ca, options.request_timeout) = (Some(root.into()), Duration::from_millis(500));
     let client = Client::remote(vec![url.parse::<quorate::Url>().unwrap()], options).unwrap();
-    eventually("a verdict", TIMEOUT, async || match client.get("a").await {
+    eventually("a verdict", TIMEOUT, async || match client.key("a").get().await {
         Err(error) if !error.to_string().contains("certificate") => Err(error),
         outcome => Ok(outcome.is_ok()),
     })

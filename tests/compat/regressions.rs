@@ -33,10 +33,10 @@ use harness::build::txn;
 use harness::in_process::{channel, insist, ports, put, start_all, stop_all};
 use harness::{TIMEOUT, in_process, until};
 use quorate::client::{EventKind, WatchMessage, Watcher};
+use quorate::internals::storage::wal;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate::proto::etcdserverpb::*;
-use quorate::storage::wal;
 use quorate::{ApplyError, Client, Config, Error, Server};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard};
@@ -321,7 +321,7 @@ async fn issue_18089_compacted_deletion_is_delivered() {
         }
         for server in &servers {
             let client = server.client();
-            insist("a read", || client.get("k")).await;
+            insist("a read", || client.key("k").get()).await;
             let delivered = delivered(&mut watch_all(&client, deleted), again).await;
             assert_eq!(delivered.get(&deleted).map(Vec::as_slice), Some(&["-k".to_owned()][..]), "restarted: {restarted}, {delivered:?}");
             assert_eq!(delivered.get(&again).map(Vec::as_slice), Some(&["k".to_owned()][..]), "restarted: {restarted}, {delivered:?}");
@@ -351,7 +351,7 @@ async fn issue_19179_watch_during_compaction_gets_the_deletion() {
             let client = server.client();
             tasks.push(tokio::spawn(async move {
                 for _ in 0..20 {
-                    insist("a read", || client.get("b")).await;
+                    insist("a read", || client.key("b").get()).await;
                     let delivered = delivered(&mut watch_all(&client, deleted), deleted).await;
                     assert_eq!(delivered.get(&deleted).map(Vec::as_slice), Some(&["-a".to_owned()][..]), "{delivered:?}");
                 }
@@ -406,9 +406,9 @@ async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
         }
         for server in &servers {
             let client = server.client();
-            let kv = insist("a read", || client.get("k")).await.unwrap();
+            let kv = insist("a read", || client.key("k").get()).await.unwrap();
             assert_eq!((&kv.value[..], kv.mod_revision), (&b"4"[..], newest));
-            assert!(insist("a read", || client.get("other")).await.is_none());
+            assert!(insist("a read", || client.key("other").get()).await.is_none());
         }
         assert_equal(&servers).await;
     }
@@ -555,7 +555,7 @@ async fn issue_20271_writes_after_a_snapshot_are_kept() {
     let again = servers[2].client();
     for number in 0..20 {
         let key = format!("after/{number}");
-        assert!(insist("a read", || again.get(key.clone())).await.is_some(), "{key} is lost");
+        assert!(insist("a read", || again.key(&key).get()).await.is_some(), "{key} is lost");
     }
     assert_equal(&servers).await;
     stop_all(servers).await;
@@ -577,7 +577,7 @@ async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
         };
         let refused = client.txn(txn(&key, 70, 0)).await.map(drop);
         assert!(matches!(refused, Err(Error::Apply(ApplyError::ResponseTooLarge))), "{refused:?}");
-        assert!(insist("a read", || client.get(key.clone())).await.is_none());
+        assert!(insist("a read", || client.key(&key).get()).await.is_none());
 
         // The reads of the Txn's own put and the reads of the stored key are each within their limit, but together they exceed the
         // maximum size of a peer message. Each retry needs a key that is not stored yet.

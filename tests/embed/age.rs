@@ -34,7 +34,7 @@ fn with_bucket(dir: &Path, store: &Store) -> EmbedConfig {
 /// Runs a node until its store has this key.
 async fn save(config: &EmbedConfig, key: &'static str) {
     let node = Node::supervise(config.clone()).await.unwrap();
-    let revision = eventually("a put", TIMEOUT, async || node.client().put(key, "saved").await).await.header.unwrap().revision;
+    let revision = eventually("a put", TIMEOUT, async || node.client().key(key).put("saved").await).await.header.unwrap().revision;
     until("it is saved", async || node.health_json()["backups"]["continuous"]["savedRevision"].as_i64() >= Some(revision)).await;
     node.shutdown().await.unwrap();
 }
@@ -44,7 +44,7 @@ fn restore(store: &Store, config: &EmbedConfig) {
     let mut options = RestoreOptions::new("");
     options.latest = true;
     options.rejoin = true;
-    quorate::embed::restore_with(store.url(), config, &options).unwrap();
+    quorate::embed::restore(store.url(), config, &options).unwrap();
 }
 
 /// Saves the key `before` and a day of segments. Then loses and restores the node until the store has `count` timelines.
@@ -149,7 +149,7 @@ async fn replaced_server_finds_its_successor_among_kept_backups() {
 
     let node = Node::supervise(old).await.unwrap();
     until("the writes stop", async || has_warning(&node, "diverged")).await;
-    node.client().put("stale", "").await.unwrap_err();
+    node.client().key("stale").put("").await.unwrap_err();
     node.shutdown().await.unwrap();
 }
 
@@ -165,7 +165,7 @@ async fn check_for_a_successor_is_finished_once_the_store_answers() {
     put(node.client(), "stale", "").await;
 
     // The store returns between the failed check of a backup and its upload.
-    let failures = || node.metrics().counters.backups.failed.get();
+    let failures = || harness::metric(&node.metrics().text(), "quorate_backups_failed_total");
     until("the checks are rarer than the backups", async || failures() >= 4).await;
     store.set(Fault::DeniedUntilBackup);
     until("the writes stop", async || has_warning(&node, "diverged")).await;
@@ -188,7 +188,7 @@ async fn only_the_default_retention_gives_way_to_the_quota() {
     }
     until_writable(&nodes).await;
 
-    let write = async |node: &Node| node.client().put("map", vec![7; 100_000]).await;
+    let write = async |node: &Node| node.client().key("map").put(vec![7; 100_000]).await;
     until_some("the quota is full", async || write(&nodes[0]).await.err()).await;
     for _ in 0..70 {
         eventually("a put", TIMEOUT, async || write(&nodes[1]).await).await;

@@ -40,9 +40,9 @@ async fn five_nodes_form_one_cluster() {
     for (at, node) in nodes.iter().enumerate() {
         let client = node.as_ref().unwrap().client();
         put(client, &format!("nodes/{at}"), "here").await;
-        assert_eq!(client.get(format!("nodes/{at}")).await.unwrap().unwrap().value, "here");
+        assert_eq!(client.key(format!("nodes/{at}")).get().await.unwrap().unwrap().value, "here");
     }
-    local(&nodes, servers[0]).put("volumes/a", "3 replicas").await.unwrap();
+    local(&nodes, servers[0]).key("volumes/a").put("3 replicas").await.unwrap();
 
     // With one server stopped everything still works.
     nodes[servers[2]].take().unwrap().shutdown().await.unwrap();

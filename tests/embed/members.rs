@@ -104,7 +104,7 @@ async fn until_accepted(request: impl AsyncFn() -> Result<(), Error>) {
 fn memberships(config: &EmbedConfig) -> Vec<Vec<usize>> {
     let wal: PathBuf = config.data_dir.join("server/member/wal");
     let mut out = Vec::new();
-    quorate::log_dump::print(&wal, 0, true, &mut out).unwrap();
+    quorate::internals::print_log(&wal, 0, true, &mut out).unwrap();
     let lines = std::str::from_utf8(&out).unwrap().lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let sets = lines.filter_map(|line| line["membership"]["voters"].as_array().cloned());
     sets.map(|sets| sets.iter().map(|set| set.as_array().unwrap().len()).collect()).collect()

@@ -63,7 +63,7 @@ async fn refused(url: &str, mut options: RemoteOptions, wanted: &[&str]) {
     let began = Instant::now();
     loop {
         let client = Client::remote(vec![url.parse().unwrap()], options.clone()).unwrap();
-        let err = client.put("stranger", "was here").await.unwrap_err();
+        let err = client.key("stranger").put("was here").await.unwrap_err();
         assert_eq!(err.kind(), ErrorKind::Unavailable, "{err}");
         if wanted.iter().any(|word| err.to_string().contains(word)) {
             return;
@@ -110,7 +110,7 @@ async fn five_nodes_bootstrap_with_tls() {
         put(node.client(), &format!("nodes/{at}"), "x").await;
     }
     let local = nodes[servers[0]].local().unwrap();
-    assert!(local.get("nodes/4").await.unwrap().is_some());
+    assert!(local.key("nodes/4").get().await.unwrap().is_some());
     let revision = local.revision();
 
     // Try the ports of a server, and the peer port of a client, which other nodes use for bootstrapping.
@@ -395,7 +395,7 @@ async fn node_authenticates_to_external_etcd() {
     let wrong = start("hunter3").await;
     until_available(&wrong, refused).await;
     assert!(!wrong.health_json().to_string().contains("hunter"), "{}", wrong.health_json());
-    assert_eq!(wrong.client().put("a", "y").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(wrong.client().key("a").put("y").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     wrong.shutdown().await.unwrap();
 
     // All tokens are invalidated; then the password is changed, and changed back.
@@ -407,6 +407,6 @@ async fn node_authenticates_to_external_etcd() {
     users.change_password("storage", "hunter2").await;
     until_access(&node, Access::ReadWrite).await;
     put(node.client(), "c", "x").await;
-    assert_eq!(node.client().list("").await.unwrap().kvs.len(), 3);
+    assert_eq!(node.client().prefix("").list().await.unwrap().kvs.len(), 3);
     node.shutdown().await.unwrap();
 }

@@ -7,7 +7,9 @@ use harness::nodes::{configs, configs_with, get, put, start_writable, stop_all, 
 use harness::ports::{free_port, url};
 use harness::{TIMEOUT, build, http1, nodes, until};
 use quorate::backup::BUMP_REVISION;
-use quorate::embed::{Access, BackupConfig, EmbedConfig, Node, Role, Servers};
+use quorate::backup::BackupConfig;
+use quorate::backup::RestoreOptions;
+use quorate::embed::{Access, EmbedConfig, Node, Role, Servers};
 use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::{Error, ErrorKind};
 
@@ -33,7 +35,7 @@ async fn cluster_is_restored_from_backup() {
 
     // The leader creates the backups, all nodes see them, and old ones are deleted.
     until("scheduled backups", async || client.backups().await.is_ok_and(|status| status.backups.len() >= 2)).await;
-    let made = |node: &Node| node.metrics().counters.backups.made.get();
+    let made = |node: &Node| harness::metric(&node.metrics().text(), "quorate_backups_made_total");
     assert_eq!(made(client), 0);
     until("the backups are counted", async || nodes.iter().map(made).sum::<u64>() >= 2).await;
     // An on-demand backup works on any node and contains the existing data. The file is copied at once, because scheduled backups soon
@@ -60,7 +62,7 @@ async fn cluster_is_restored_from_backup() {
 
     // A restore refuses the directory of a running node.
     let config = &configs[servers[0]];
-    let running = quorate::embed::restore(&kept, config, BUMP_REVISION);
+    let running = quorate::embed::restore(&kept, config, &RestoreOptions::new(""));
     assert!(matches!(running, Err(Error::Locked { .. })), "{running:?}");
     stop_all(nodes).await;
 
@@ -87,10 +89,10 @@ async fn cluster_is_restored_from_backup() {
         let node = start(&configs[*at]).await;
         assert_eq!(node.cluster_id().as_deref(), Some(before.as_str()));
         // Writes fail from the start, and fail fast once the node has found the new cluster.
-        let early = node.client().put("volumes/c", "of the old one").await;
+        let early = node.client().key("volumes/c").put("of the old one").await;
         assert!(early.is_err(), "{early:?}");
         until_access(&node, Access::ReadOnly).await;
-        let refused = node.client().put("volumes/c", "of the old one").await;
+        let refused = node.client().key("volumes/c").put("of the old one").await;
         assert_eq!(refused.as_ref().map_err(Error::kind).err(), Some(ErrorKind::Unavailable), "{refused:?}");
         node.shutdown().await.unwrap();
         std::fs::remove_dir_all(&configs[*at].data_dir).unwrap();
@@ -142,7 +144,7 @@ async fn unreachable_backup_store_affects_only_backups() {
     until_access(&node, Access::ReadWrite).await;
     node.back_up().await.unwrap_err();
     until("scheduled backups fail", async || node.health_json()["backups"]["failed"].as_u64() >= Some(2)).await;
-    node.client().put("volumes/a", "3 replicas").await.unwrap();
+    node.client().key("volumes/a").put("3 replicas").await.unwrap();
     assert_eq!(node.availability().borrow().access, Access::ReadWrite);
     std::fs::remove_file(&away).unwrap();
     until("a backup succeeds once the store is back", async || node.health_json()["backups"]["made"].as_u64() >= Some(1)).await;
@@ -258,7 +260,7 @@ async fn writes_fail_fast_without_quorum() {
     // The request timeout is seven seconds at a server, and ten at a remote client; the limit here is far higher.
     let began = Instant::now();
     for node in [&survivor, &client] {
-        let why = node.client().put("volumes/a", "lost").await.unwrap_err();
+        let why = node.client().key("volumes/a").put("lost").await.unwrap_err();
         assert!(matches!(why.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NoLeader | ErrorKind::Unavailable), "{why}");
     }
     assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
@@ -269,7 +271,7 @@ async fn writes_fail_fast_without_quorum() {
         let began = Instant::now();
         let here = node.client();
         for _ in 0..50 {
-            let put = here.put("volumes/a", "lost").await.map(drop);
+            let put = here.key("volumes/a").put("lost").await.map(drop);
             let deleted = here.delete_with(build::delete("volumes/a", "")).await.map(drop);
             for outcome in [put, deleted] {
                 let why = outcome.unwrap_err();

@@ -85,9 +85,7 @@ fn flip(path: &Path, at: usize) {
 }
 
 fn metric(member: &Member, name: &str) -> u64 {
-    let page = http1::request(member.url(), &http1::get("/metrics"), "").unwrap().body;
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+    harness::metric(&http1::request(member.url(), &http1::get("/metrics"), "").unwrap().body, name)
 }
 
 fn rebuilds(member: &Member) -> u64 {

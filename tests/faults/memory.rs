@@ -120,7 +120,7 @@ async fn stalled_client(channel: Channel, start_revision: i64) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn flood_stays_within_the_memory_limit() {
-    quorate::system::raise_open_file_limit();
+    quorate::internals::system::raise_open_file_limit();
     let limit = format!("--memory-limit={}", LIMIT_MIB * MIB);
     let mut cluster = Cluster::builder(binary()).flag(limit).flag("--election-timeout=3000").flag("--quota-backend-bytes=-1").start().await;
     let (leader, followers) = cluster.roles().await;

@@ -6,7 +6,7 @@ use quorate::embed::{Access, EmbedConfig, Node};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::start(EmbedConfig::from_env()?).await?;
     node.availability().wait_for(|now| now.access == Access::ReadWrite).await?;
-    node.client().put("volumes/a", "3 replicas").await?;
-    assert_eq!(node.client().get("volumes/a").await?.ok_or("the key is missing")?.value, "3 replicas");
+    node.client().key("volumes/a").put("3 replicas").await?;
+    assert_eq!(node.client().key("volumes/a").get().await?.ok_or("the key is missing")?.value, "3 replicas");
     Ok(node.shutdown().await?)
 }

@@ -359,7 +359,7 @@ async fn nodes_with_a_token_keep_their_mirror_and_renew_their_certificates() {
         let members: Vec<_> = members.iter().map(|it| format!("{:x} {} {}", it.id, it.name, it.peer_urls[0])).collect();
         assert_eq!(json!(members), expected["members"]);
     }
-    let written = client.client().put("volumes/new", "1").await.unwrap().header.unwrap().revision;
+    let written = client.client().key("volumes/new").put("1").await.unwrap().header.unwrap().revision;
     tokio::time::timeout(WAIT_TIMEOUT, mirror.wait_for(written)).await.unwrap().unwrap();
     assert_eq!(mirror.list("volumes/").unwrap().value.len(), volumes.len() + 1);
     client.shutdown().await.unwrap();

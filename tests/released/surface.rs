@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate::cli::{self, Action, Invocation};
 use quorate::embed::EmbedConfig;
+use quorate::internals::cli::{self, Invocation};
 use serde_json::Value;
 
 use crate::member::{Member, WAIT_TIMEOUT, current};
@@ -39,7 +39,7 @@ fn sections(text: &str) -> BTreeMap<&str, Vec<&str>> {
 /// Parses a command line and an environment, and returns the resulting configuration as text.
 fn parsed(args: Vec<OsString>, variables: Vec<(OsString, OsString)>) -> String {
     match cli::parse(args, variables, |_| unreachable!("no file is named")) {
-        Ok(Action::Run(run)) => format!("{:?} {:?}", run.config, run.log),
+        Ok(Invocation::Run(run)) => format!("{:?} {:?}", run.config, run.log),
         other => panic!("no member would run: {other:?}"),
     }
 }
@@ -64,13 +64,13 @@ fn flags_and_their_variables() {
     }
 }
 
-/// `cli::parse` refuses these flags, because they are not part of a server's `Config`.
+/// These flags are not part of a server's `Config`.
 #[test]
 fn flags_of_the_binary_and_their_variables() {
     let options = |flags: &[&str], as_variables: &[&str]| {
         let variables = as_variables.iter().copied().map(variable);
-        match cli::parse_invocation(flags.iter().map(Into::into), variables, |_| unreachable!("no file is named")) {
-            Ok(Invocation::Action(Action::Run(run))) => run.standalone,
+        match cli::parse(flags.iter().map(Into::into), variables, |_| unreachable!("no file is named")) {
+            Ok(Invocation::Run(run)) => run.standalone,
             other => panic!("no member would run: {:?}", other.err()),
         }
     };
@@ -100,7 +100,7 @@ fn variables_of_the_embedded_mode() {
 #[test]
 fn command_lines_are_accepted() {
     for line in &sections(SETTINGS)["commands"] {
-        let parsed = cli::parse_invocation(line.split(' ').map(Into::into), [], |_| unreachable!("no file is named"));
+        let parsed = cli::parse(line.split(' ').map(Into::into), [], |_| unreachable!("no file is named"));
         assert_eq!(parsed.err().map(|err| err.to_string()), None, "{line}");
     }
 }

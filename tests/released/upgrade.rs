@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate::backup::{BackupConfig, Listing};
-use quorate::storage::wal;
+use quorate::internals::storage::wal;
 
 use crate::member::{Member, WAIT_TIMEOUT, current, released};
 use crate::samples::restore_with;

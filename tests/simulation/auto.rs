@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::sim::{Cluster, End, Fault, Image, NetworkConditions};
+use quorate::internals::sim::{Cluster, End, Fault, Image, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::{LocalSet, spawn_local};
@@ -84,7 +84,7 @@ async fn write(cluster: Arc<Cluster>, host: usize, ledger: Rc<RefCell<Ledger>>) 
 
         let key = format!("{host}/{count}");
         let written = key.clone();
-        if let Ok(Some(Ok(_))) = timeout(WRITE_INTERVAL, cluster.at(host, async move |client| client.put(written, "").await)).await {
+        if let Ok(Some(Ok(_))) = timeout(WRITE_INTERVAL, cluster.at(host, async move |client| client.key(written).put("").await)).await {
             ledger.borrow_mut().record(ids, key);
         }
     }
@@ -311,7 +311,7 @@ impl Run {
     async fn check_history(&self) -> Result<(), String> {
         let keys = self.ledger.borrow().keys.clone();
         for &host in &self.hosts {
-            let reads = keys.iter().cloned().map(|key| self.cluster.at(host, async move |client| client.get(key).await));
+            let reads = keys.iter().cloned().map(|key| self.cluster.at(host, async move |client| client.key(key).get().await));
             let found = futures_util::future::join_all(reads).await;
             if let Some((key, read)) = keys.iter().zip(found).find(|(_, read)| !matches!(read, Some(Ok(Some(_))))) {
                 return Err(format!("history: member {host} reads {key} as {read:?}"));

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use quorate::Config;
 use quorate::backup::{self, BackupConfig};
-use quorate::sim::{Cluster, Fault, HostConditions, ServerSettings};
+use quorate::internals::sim::{Cluster, Fault, HostConditions, ServerSettings};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::{LocalSet, spawn_local};
@@ -90,7 +90,7 @@ fn run(seed: u64, fault: Option<Fault>, record_events: bool) -> Report {
             run.blame(violation);
         }
 
-        let in_product = quorate::sim::counts();
+        let in_product = quorate::internals::sim::counts();
         let fired = FORBIDDEN_EVENTS.iter().filter_map(|event| Some(format!("{event}: {}", in_product.get(event)?)));
         let violations = cluster.failures().into_iter().chain(run.violations.take()).chain(fired).collect();
         let mut counts = run.counts.take();

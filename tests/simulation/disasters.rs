@@ -32,7 +32,7 @@ mod stores;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate::sim::Fault;
+use quorate::internals::sim::Fault;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
@@ -182,7 +182,7 @@ fn run(mode: Mode, seed: u64, fault: Option<Fault>, record_events: bool) -> Repo
 fn report(site: &Site) -> Report {
     let cluster = &site.cluster;
     let mut counts = site.counts.take();
-    counts.extend(quorate::sim::counts().into_iter().map(|(event, times)| (format!("in the product: {event}"), times)));
+    counts.extend(quorate::internals::sim::counts().into_iter().map(|(event, times)| (format!("in the product: {event}"), times)));
     counts.insert("acknowledged writes".into(), site.ledger.borrow().writes.len() as u64);
     counts.insert("successors that served".into(), site.ledger.borrow().first_writes_of_successors().len() as u64);
     counts.insert("simulated seconds".into(), cluster.now().as_secs());

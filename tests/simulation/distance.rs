@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::Config;
-use quorate::sim::{Cluster, End, NetworkConditions};
+use quorate::internals::sim::{Cluster, End, NetworkConditions};
 use tokio::time::{sleep, timeout};
 
 const ROUND_TRIP: Duration = Duration::from_millis(300);
@@ -31,7 +31,7 @@ async fn start_follower(cluster: &Arc<Cluster>) -> usize {
 #[test]
 fn overlapping_renewals_take_one_round_trip() {
     let dir = tempfile::tempdir().unwrap();
-    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+    quorate::internals::sim::run(1, None, dir.path(), |cluster| async move {
         let follower = start_follower(&cluster).await;
         let id = cluster.at(follower, |client| async move { client.lease_grant(0, 60).await }).await.unwrap().unwrap().id;
         let renew = async |position: u32| {
@@ -48,18 +48,22 @@ fn overlapping_renewals_take_one_round_trip() {
 fn snapshot_takes_fewer_round_trips_than_it_has_chunks() {
     const CHUNKS: u32 = 80;
     let dir = tempfile::tempdir().unwrap();
-    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+    quorate::internals::sim::run(1, None, dir.path(), |cluster| async move {
         let follower = start_follower(&cluster).await;
         let leader = cluster.leader().unwrap();
         cluster.end(follower, End::Killed);
         for key in 0..CHUNKS {
-            cluster.at(leader, move |client| async move { client.put(key.to_string(), vec![0; 512 << 10]).await }).await.unwrap().unwrap();
+            cluster
+                .at(leader, move |client| async move { client.key(key.to_string()).put(vec![0; 512 << 10]).await })
+                .await
+                .unwrap()
+                .unwrap();
         }
         // The log is purged meanwhile.
         sleep(Duration::from_secs(30)).await;
         cluster.start(follower);
         let began = cluster.now();
-        while !matches!(cluster.at(follower, |client| async move { client.get("0").await }).await, Some(Ok(_))) {
+        while !matches!(cluster.at(follower, |client| async move { client.key("0").get().await }).await, Some(Ok(_))) {
             sleep(ROUND_TRIP / 10).await;
         }
         assert!(cluster.net().calls().into_iter().any(|(method, calls)| method == "PutSnapshot" && calls >= u64::from(CHUNKS)));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use quorate::sim::{Cluster, End, Fault, HostConditions, NetworkConditions};
+use quorate::internals::sim::{Cluster, End, Fault, HostConditions, NetworkConditions};
 use quorate::{ApplyError, Config, Error};
 use rand::prelude::*;
 use rand::rngs::StdRng;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::select_all;
 use quorate::Config;
-use quorate::sim::{Cluster, End, NetworkConditions};
+use quorate::internals::sim::{Cluster, End, NetworkConditions};
 
 /// Timeout of every wait, in simulated time. Promotions get a longer timeout.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -51,12 +51,14 @@ async fn until(cluster: &Cluster, description: &str, condition: impl AsyncFn() -
 
 /// Writes at one member, and retries until that is acknowledged.
 async fn put(cluster: &Cluster, member: usize, key: &'static str) {
-    until(cluster, key, async || matches!(cluster.at(member, move |client| async move { client.put(key, "x").await }).await, Some(Ok(_))))
-        .await;
+    until(cluster, key, async || {
+        matches!(cluster.at(member, move |client| async move { client.key(key).put("x").await }).await, Some(Ok(_)))
+    })
+    .await;
 }
 
 async fn has(cluster: &Cluster, member: usize, key: &'static str) -> bool {
-    matches!(cluster.at(member, move |client| async move { client.get(key).await }).await, Some(Ok(Some(_))))
+    matches!(cluster.at(member, move |client| async move { client.key(key).get().await }).await, Some(Ok(Some(_))))
 }
 
 /// Waits until each of these members reports exactly these members as voters, in a configuration that is not joint.
@@ -175,7 +177,7 @@ fn membership_change_survives_the_leaders_death() {
             for seed in SEEDS {
                 let dir = tempfile::tempdir().unwrap();
                 println!("{change:?}, {when:?}, seed {seed}");
-                quorate::sim::run(seed, None, dir.path(), |cluster| play(cluster, change, when));
+                quorate::internals::sim::run(seed, None, dir.path(), |cluster| play(cluster, change, when));
             }
         }
     }
@@ -185,7 +187,7 @@ fn membership_change_survives_the_leaders_death() {
 #[test]
 fn sole_voter_that_was_rolled_back_does_not_follow_its_grown_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+    quorate::internals::sim::run(1, None, dir.path(), |cluster| async move {
         cluster.supervise_promotions(PROMOTION_TIMEOUT);
         let config = Config::default().without_listeners();
         cluster.add_founders(1, &config);

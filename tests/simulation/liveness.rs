@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::Config;
-use quorate::sim::{Cluster, DiskFault, End, Fault, HostNetwork, NetworkConditions};
+use quorate::internals::sim::{Cluster, DiskFault, End, Fault, HostNetwork, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};

@@ -44,7 +44,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use harness::{lock, setting};
-use quorate::sim::{Cluster, Fault};
+use quorate::internals::sim::{Cluster, Fault};
 
 use scenario::Report;
 
@@ -168,7 +168,7 @@ fn simulate<F: Future<Output = Report>>(seed: u64, fault: Option<Fault>, scenari
     PANICS.take();
     IS_EXPECTED.set(fault.is_some());
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
-    let mut report = quorate::sim::run(seed, fault, dir.path(), async |cluster: Arc<Cluster>| {
+    let mut report = quorate::internals::sim::run(seed, fault, dir.path(), async |cluster: Arc<Cluster>| {
         let scenario = scenario(cluster.clone());
         if std::env::var_os("QUORATE_SIM_TRACE").is_some() { logs::with_logs(cluster, scenario).await } else { scenario.await }
     });

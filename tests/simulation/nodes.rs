@@ -19,7 +19,7 @@ mod fleet;
 
 use std::sync::Arc;
 
-use quorate::sim::{Cluster, Fault, Image};
+use quorate::internals::sim::{Cluster, Fault, Image};
 use rand::seq::SliceRandom;
 use tokio::task::LocalSet;
 
@@ -115,7 +115,7 @@ fn cost_of_a_bootstrap_is_linear_in_the_fleet() {
     let events = |machines: usize, seed: u64| {
         let bootstrap = async |cluster: Arc<Cluster>| {
             let mut fleet = Fleet::new(cluster.clone(), seed);
-            fleet.config.server_count = Some(3);
+            fleet.config.servers = quorate::embed::Servers::Three;
             let mut order: Vec<usize> = (0..machines).map(|_| fleet.add(&Image::default())).collect();
             order.shuffle(&mut fleet.rng);
             order[1..].iter().for_each(|machine| fleet.start(*machine));

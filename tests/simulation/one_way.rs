@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::Config;
-use quorate::sim::{Cluster, DiskFault, End, HostNetwork, NetworkConditions};
+use quorate::internals::sim::{Cluster, DiskFault, End, HostNetwork, NetworkConditions};
 use tokio::time::sleep;
 
 /// The member without streams.
@@ -32,7 +32,7 @@ fn block_inbound(cluster: &Cluster, member: usize) {
 }
 
 async fn put(cluster: &Cluster, member: usize) -> bool {
-    matches!(cluster.at(member, |client| async move { client.put("key", "value").await }).await, Some(Ok(_)))
+    matches!(cluster.at(member, |client| async move { client.key("key").put("value").await }).await, Some(Ok(_)))
 }
 
 async fn assert_keeps_leading(cluster: &Cluster, member: usize) {
@@ -45,7 +45,7 @@ async fn assert_keeps_leading(cluster: &Cluster, member: usize) {
 #[test]
 fn leader_hands_over_to_a_member_that_all_can_call() {
     let dir = tempfile::tempdir().unwrap();
-    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+    quorate::internals::sim::run(1, None, dir.path(), |cluster| async move {
         start(&cluster, 3, 0, Config::default()).await;
         // An idle member without streams is no reason to hand over.
         assert_keeps_leading(&cluster, 0).await;
@@ -62,7 +62,7 @@ fn leader_hands_over_to_a_member_that_all_can_call() {
 fn member_that_none_can_call_is_not_elected_again() {
     for seed in 1..=4 {
         let dir = tempfile::tempdir().unwrap();
-        quorate::sim::run(seed, None, dir.path(), |cluster| async move {
+        quorate::internals::sim::run(seed, None, dir.path(), |cluster| async move {
             start(&cluster, 5, UNARY, Config::default()).await;
             // The leader has every advantage in an election: the fastest disk, the fastest links and the longest log.
             cluster.end(1, End::Killed);
@@ -94,7 +94,7 @@ fn member_that_none_can_call_is_not_elected_again() {
 fn member_that_none_can_call_leads_if_no_other_can() {
     for pre_vote in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        quorate::sim::run(1, None, dir.path(), |cluster| async move {
+        quorate::internals::sim::run(1, None, dir.path(), |cluster| async move {
             let mut config = Config::default();
             config.pre_vote = pre_vote;
             start(&cluster, 3, 0, config).await;

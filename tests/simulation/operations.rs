@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::Config;
-use quorate::sim::{Cluster, End, NetworkConditions};
+use quorate::internals::sim::{Cluster, End, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use harness::checkers::history::Request;
 use quorate::Config;
-use quorate::sim::{Cluster, DiskFault, Fault, HostConditions, HostNetwork, NetworkConditions};
+use quorate::internals::sim::{Cluster, DiskFault, Fault, HostConditions, HostNetwork, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::client::WatchMessage;
+use quorate::internals::sim::{Cluster, DiskFault, End, NetworkConditions};
 use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use quorate::sim::{Cluster, DiskFault, End, NetworkConditions};
 use quorate::{ApplyError, Config, Error, ErrorKind};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -19,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn with_three<F: Future<Output = ()>>(scenario: impl Fn(Arc<Cluster>, usize, [usize; 2]) -> F) {
     for seed in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
-        quorate::sim::run(seed, None, dir.path(), async |cluster: Arc<Cluster>| {
+        quorate::internals::sim::run(seed, None, dir.path(), async |cluster: Arc<Cluster>| {
             cluster.add_founders(3, &Config::default().without_listeners());
             (0..3).for_each(|member| cluster.start(member));
             sleep(10 * SECOND).await;
@@ -30,7 +30,7 @@ fn with_three<F: Future<Output = ()>>(scenario: impl Fn(Arc<Cluster>, usize, [us
 }
 
 async fn put(cluster: &Cluster, member: usize, key: &'static str, bytes: usize) -> bool {
-    matches!(cluster.at(member, move |client| async move { client.put(key, vec![0; bytes]).await }).await, Some(Ok(_)))
+    matches!(cluster.at(member, move |client| async move { client.key(key).put(vec![0; bytes]).await }).await, Some(Ok(_)))
 }
 
 /// Starts a put every 50 ms, and returns the time until one succeeds.

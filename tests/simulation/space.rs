@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
 use quorate::Config;
-use quorate::sim::{Cluster, DiskFault, End, Fault, NetworkConditions};
+use quorate::internals::sim::{Cluster, DiskFault, End, Fault, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
@@ -28,7 +28,7 @@ const FAULTS: u64 = 7;
 /// Runs a seed, and returns the violations.
 fn run(seed: u64, bug: Option<Fault>) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
-    quorate::sim::run(seed, bug, dir.path(), |cluster| async move {
+    quorate::internals::sim::run(seed, bug, dir.path(), |cluster| async move {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut config = Config::default().without_listeners();
         config.quota_backend_bytes = QUOTA_BYTES as i64;
@@ -53,7 +53,7 @@ fn run(seed: u64, bug: Option<Fault>) -> Vec<String> {
         adversary.abort();
         crate::scenario::heal(&cluster);
         let catch_up = async {
-            while !matches!(cluster.at(follower, |client| async move { client.get("0").await }).await, Some(Ok(_))) {
+            while !matches!(cluster.at(follower, |client| async move { client.key("0").get().await }).await, Some(Ok(_))) {
                 sleep(PUT_INTERVAL).await
             }
         };
@@ -73,7 +73,7 @@ async fn overwrite(cluster: Arc<Cluster>, member: usize, revision: Arc<AtomicI64
         ticks.tick().await;
         let key = rng.random_range(0..KEYS).to_string();
         let value = vec![b'v'; rng.random_range(0..VALUE_BYTES_MAX)];
-        match cluster.at(member, |client| async move { client.put(key, value).await }).await? {
+        match cluster.at(member, |client| async move { client.key(key).put(value).await }).await? {
             Ok(put) => revision.store(put.header.map_or(0, |header| header.revision), SeqCst),
             Err(err) => return Some(format!("a put has failed at {:?}: {err}", cluster.now())),
         }

@@ -52,7 +52,7 @@ pub async fn progress(record: &Record, violations: &mut Vec<String>) -> Vec<usiz
     while members.is_empty() && cluster.now() < until {
         for slot in 0..cluster.slot_count() {
             let limit = Duration::from_secs(3);
-            let read = record.ask(slot, limit, |client| async move { client.get("a").await }).await;
+            let read = record.ask(slot, limit, |client| async move { client.key("a").get().await }).await;
             if matches!(read, Some(Ok(_))) {
                 members = faults::members(record, slot).await;
                 break;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use harness::nodes;
 use harness::ports::free_port;
 use quorate::client::{Mirror, RemoteOptions};
@@ -159,14 +158,14 @@ impl Host {
         let (found, expected) = match call {
             Call::Put => {
                 // Each put has its own copy of the value, as in a real program.
-                self.client.put(key(rng.below(self.keys)), Bytes::from(self.value.clone())).await?;
+                self.client.key(key(rng.below(self.keys))).put(&self.value).await?;
                 return Ok(());
             }
-            Call::Get => (self.client.get(key(rng.below(self.keys))).await?.is_some().into(), 1),
+            Call::Get => (self.client.key(key(rng.below(self.keys))).get().await?.is_some().into(), 1),
             Call::List => {
                 let mut prefix = key(rng.below(self.keys / LIST_KEYS) * LIST_KEYS);
                 prefix.truncate(prefix.len() - 2);
-                (self.client.list(prefix).await?.kvs.len() as u64, LIST_KEYS)
+                (self.client.prefix(prefix).list().await?.kvs.len() as u64, LIST_KEYS)
             }
             Call::Mirror(mirror) => (mirror.get(key(rng.below(self.keys)))?.value.is_some().into(), 1),
         };

@@ -13,11 +13,11 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, LogInfo, Restored, Soundness};
-use quorate::cli::{BackupCommand, ClusterSource, RestoreCommand};
-use quorate::ctl::Cluster;
 use quorate::embed::EmbedConfig;
 use quorate::embed::admin::Admin;
-use quorate::standalone::admin::ClusterAdmin;
+use quorate::internals::cli::{BackupCommand, ClusterSource, RestoreCommand};
+use quorate::internals::ctl::Cluster;
+use quorate::internals::standalone::admin::ClusterAdmin;
 use quorate::{Config, Error};
 
 use super::output::{as_columns, print_result, printable};
@@ -60,7 +60,6 @@ pub fn backup(command: BackupCommand) -> ExitCode {
             return if is_refused { ExitCode::from(EXIT_REFUSED) } else { code };
         }
         BackupCommand::Export { data_dir, .. } => export(&data_dir).map(|text| (text, true)),
-        _ => Err(super::unsupported()),
     })
 }
 
@@ -225,7 +224,7 @@ fn restore_node(command: &RestoreCommand) -> Result<(String, Restored), Error> {
     if !command.options.data_dir.as_os_str().is_empty() {
         config.data_dir.clone_from(&command.options.data_dir);
     }
-    let node = quorate::embed::restore_with(&command.file, &config, &command.options)?;
+    let node = quorate::embed::restore(&command.file, &config, &command.options)?;
     let Restored { revision, keys, .. } = &node.server;
     let others = if command.options.rejoin { ": they set their data aside and join" } else { ", after moving their data away: they join" };
     let text = format!(

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use quorate::cli::{ClusterCommand, ClusterOperation};
-use quorate::standalone::admin::ClusterAdmin;
+use quorate::internals::cli::{ClusterCommand, ClusterOperation};
+use quorate::internals::standalone::admin::ClusterAdmin;
 
 use super::output::printable;
-use super::{recover, run_command, unsupported};
+use super::{recover, run_command};
 
 pub fn run(command: ClusterCommand) -> ExitCode {
     let ClusterCommand { config, previous_cluster, operation, keep, .. } = command;
@@ -21,6 +21,5 @@ async fn execute(admin: &ClusterAdmin, operation: ClusterOperation, keep: Option
     match operation {
         ClusterOperation::Shrink { allows_unreachable } => admin.shrink(allows_unreachable).await,
         ClusterOperation::Recover { is_confirmed, without_backups } => recover::members(admin, keep, is_confirmed, without_backups).await,
-        _ => Err(unsupported().to_string()),
     }
 }

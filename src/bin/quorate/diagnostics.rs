@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use quorate::Error;
-use quorate::cli::{TopCommand, UsageCommand};
-use quorate::ctl::{Cluster, MissingMembers, TopReport, UsageReport};
+use quorate::internals::cli::{TopCommand, UsageCommand};
+use quorate::internals::ctl::{Cluster, MissingMembers, TopReport, UsageReport};
 
 use super::output::table;
 

@@ -1,6 +1,6 @@
 //! `quorate embed`: runs a node of the embedded mode in a process of its own, under [`Node::supervise`].
 //!
-//! The node is configured by environment variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT`, and
+//! The node is configured by environment variables (see [`EmbedConfig`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT`, and
 //! `KV_LOG_FILTER` or else `LOG_FILTER`). It logs its role and the availability of the store.
 //!
 //! The process exits on a signal, or when the node [stops on its own](Node::stopped). The exit codes are the same as the server's.
@@ -9,8 +9,8 @@ use std::convert::Infallible;
 use std::future::Future;
 
 use quorate::Error;
-use quorate::cli::{LogConfig, LogFormat, LogLevel};
 use quorate::embed::{EmbedConfig, Node};
+use quorate::internals::cli::{LogConfig, LogFormat, LogLevel};
 
 use super::systemd;
 

@@ -26,8 +26,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use quorate::Error;
-use quorate::cli::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
-use quorate::metrics::DroppedLogLines;
+use quorate::internals::DroppedLogLines;
+use quorate::internals::cli::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};

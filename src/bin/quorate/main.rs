@@ -31,9 +31,9 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use quorate::Error;
-use quorate::cli::{self, Action, Invocation, PrintLog, Run};
 use quorate::embed::EmbedConfig;
-use quorate::standalone::Standalone;
+use quorate::internals::cli::{self, Invocation, PrintLog, Run};
+use quorate::internals::standalone::Standalone;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
@@ -50,16 +50,15 @@ const EXIT_USAGE: u8 = 2;
 const START_GRACE: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
-    quorate::system::raise_open_file_limit();
+    quorate::internals::system::raise_open_file_limit();
 
     // Skip a leading `etcd` or `/path/to/etcd`. etcd's image has no entry point, so container commands written for it begin that way.
     let mut args = std::env::args_os().skip(1).peekable();
     args.next_if(|first| first.to_str().is_some_and(|first| first == "etcd" || (first.starts_with('/') && first.ends_with("/etcd"))));
-    let invocation = logging::while_parsing(|| cli::parse_invocation(args, std::env::vars_os(), cli::read_config_file));
+    let invocation = logging::while_parsing(|| cli::parse(args, std::env::vars_os(), cli::read_config_file));
     // An invocation that runs a server opens its socket to systemd here, and installs its logger later, from its own settings. All others
     // get the logger for commands here.
-    let is_server =
-        matches!(invocation, Ok(Invocation::Action(Action::Run(_)) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
+    let is_server = matches!(invocation, Ok(Invocation::Run(_) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
     if is_server {
         systemd::prepare();
     } else {
@@ -67,11 +66,11 @@ fn main() -> ExitCode {
     }
 
     match invocation {
-        Ok(Invocation::Action(Action::Print(text))) => output::print_result(&text, ExitCode::SUCCESS),
-        Ok(Invocation::Action(Action::Run(run))) => serve(*run),
-        Ok(Invocation::Action(Action::PrintLog(print))) => print_log(&print),
-        Ok(Invocation::Action(Action::Backup(command))) => backups::backup(command),
-        Ok(Invocation::Action(Action::Restore(command))) => backups::restore(*command),
+        Ok(Invocation::Print(text)) => output::print_result(&text, ExitCode::SUCCESS),
+        Ok(Invocation::Run(run)) => serve(*run),
+        Ok(Invocation::PrintLog(print)) => print_log(&print),
+        Ok(Invocation::Backup(command)) => backups::backup(command),
+        Ok(Invocation::Restore(command)) => backups::restore(*command),
         Ok(Invocation::Status(command)) => status::run(&command),
         Ok(Invocation::Usage(command)) => diagnostics::usage(&command),
         Ok(Invocation::Top(command)) => diagnostics::top(&command),
@@ -80,14 +79,8 @@ fn main() -> ExitCode {
         Ok(Invocation::Cluster(command)) => cluster::run(*command),
         Ok(Invocation::Proxy(command)) => report(proxy::run(*command)),
         Ok(Invocation::TestServer(command)) => report(test_server::run(*command)),
-        Ok(_) => failure(&unsupported()),
         Err(error) => usage(&error),
     }
-}
-
-/// The error for a command that the binary does not know. The library's command enums are non-exhaustive, so each match needs this case.
-fn unsupported() -> Error {
-    Error::Config("this command is not supported".into())
 }
 
 /// Converts a command's outcome to an exit code, and prints its error, if any. `Error::Config` counts as a usage error.
@@ -114,7 +107,7 @@ fn run_command(command: impl Future<Output = Result<Result<String, String>, Erro
 
 fn print_log(print: &PrintLog) -> ExitCode {
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-    match quorate::log_dump::print(&print.wal_dir, print.from, print.json, &mut out) {
+    match quorate::internals::print_log(&print.wal_dir, print.from, print.json, &mut out) {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe because it has read enough.
         Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,

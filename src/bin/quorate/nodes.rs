@@ -5,15 +5,15 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use quorate::Error;
-use quorate::cli::{ClusterSource, NodeCommand};
-use quorate::ctl::Cluster;
+use quorate::embed::MembershipChange;
 use quorate::embed::Role;
 use quorate::embed::admin::{Admin, CredentialsSummary, NodeSummary};
-use quorate::embed::membership::MembershipChange;
+use quorate::internals::cli::{ClusterSource, NodeCommand};
+use quorate::internals::ctl::Cluster;
 
 use super::backups::time;
 use super::output::{print_result, table};
-use super::{recover, run_command, unsupported};
+use super::{recover, run_command};
 
 /// The end of a message about a promotion. It says when the promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
@@ -42,10 +42,8 @@ async fn lost_quorum(cluster: &Cluster) -> Option<String> {
 /// Returns the command's output, or the message for its failure. A lost quorum is reported wherever it makes the outcome misleading.
 async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<String, String> {
     let admin = cluster.admin().map_err(|error| error.to_string())?;
-    match &command {
-        NodeCommand::Recover { yes } => return recover::nodes(admin, None, *yes).await,
-        NodeCommand::RecoverKeeping { side, yes, .. } => return recover::nodes(admin, Some(side), *yes).await,
-        _ => {}
+    if let NodeCommand::Recover { keep, yes } = &command {
+        return recover::nodes(admin, keep.as_deref(), *yes).await;
     }
 
     // Without a quorum, `resume` cannot work. `wait` and `list` still run, with a warning.
@@ -91,6 +89,7 @@ async fn confirm_writes(cluster: &Cluster) -> Result<(), String> {
 /// Returns the command's output.
 async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
     match command {
+        NodeCommand::Token | NodeCommand::Recover { .. } => unreachable!("the callers execute {command:?}"),
         NodeCommand::Grow(nodes) => {
             let done = format!("{} will be servers {RESTART}", nodes.join(" and "));
             admin.change(&MembershipChange::Grow { nodes }).await.map(|()| done)
@@ -111,7 +110,6 @@ async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
             Ok(table(head, nodes.iter().map(|node| node_row(node, has_leader))))
         }
         NodeCommand::Drain(name) => admin.drain(&name).await.map(|()| format!("{name} is a client, and is not promoted until it restarts")),
-        NodeCommand::Credentials(dir) => admin.write_credentials(&dir).await.map(|id| describe_written(&dir, &id)),
         NodeCommand::IssueCredentials { dir, options } => {
             admin.issue_credentials(&dir, &options).await.map(|id| describe_written(&dir, &id))
         }
@@ -130,7 +128,6 @@ async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
         NodeCommand::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
         NodeCommand::Wait(timeout) => admin.wait_until_redundant(timeout).await.map(|()| "the cluster has all its servers".into()),
         // `run` has handled `Token`, and `execute_and_explain` the recoveries.
-        _ => Err(unsupported()),
     }
 }
 

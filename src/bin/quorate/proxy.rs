@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use quorate::Error;
-use quorate::cli::ProxyCommand;
+use quorate::internals::cli::ProxyCommand;
 use quorate::proxy::{GrpcProxy, ProxyConfig};
 
 use super::systemd;

@@ -9,7 +9,7 @@
 use std::io::Write as _;
 
 use quorate::embed::admin::{Admin, RecoverySide, RecoverySource};
-use quorate::standalone::admin::{ClusterAdmin, Outline, explain};
+use quorate::internals::standalone::admin::{ClusterAdmin, Outline, explain};
 
 use super::backups::time;
 use super::output::{as_columns, printable, table};

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use quorate::Error;
-use quorate::cli::StatusCommand;
-use quorate::ctl::{Cluster, ClusterStatus};
+use quorate::internals::cli::StatusCommand;
+use quorate::internals::ctl::{Cluster, ClusterStatus};
 
 use super::output::{as_columns, complain, print_result, table};
 

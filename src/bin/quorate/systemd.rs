@@ -85,7 +85,7 @@ pub fn notify(state: &str) {
 
 fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket.as_bytes() {
-        [b'@', name @ ..] => quorate::system::abstract_socket_address(name)?,
+        [b'@', name @ ..] => quorate::internals::system::abstract_socket_address(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };
     sender()?.send_to_addr(state.as_bytes(), &address).map(drop)

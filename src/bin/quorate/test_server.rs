@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use quorate::Error;
-use quorate::cli::TestServerCommand;
 use quorate::client::Secret;
+use quorate::internals::cli::TestServerCommand;
 use quorate::testing::{ControlApi, TestCluster, TestOptions, TestTls};
 use rustix::fs::FileType;
 use rustix::process::{Pid, getppid};

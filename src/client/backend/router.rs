@@ -222,7 +222,7 @@ mod tests {
         let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
 
         let client = router.client();
-        let mut put = pin!(client.put("key", "value"));
+        let mut put = pin!(client.key("key").put("value"));
         assert!(put.as_mut().now_or_never().is_none());
         router.set_member(Some(&server.client()), true);
         put.await.unwrap();

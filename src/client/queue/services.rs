@@ -89,7 +89,7 @@ impl Client {
         let lead = async {
             // Read before writing, so that the call fails here if there is no quorum. A write might instead stay in the log, and create
             // the key long after the call.
-            let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
+            let existing = self.key(queue_key_of(name, lease)).get().await?.map(|kv| kv.mod_revision);
             // The existing key is rewritten unless `granted` is its mod revision; 0 matches no existing key.
             let granted = existing.filter(|modified| lock(&calls.granted).contains(modified)).unwrap_or(0);
             SessionQueue { granted, ..SessionQueue::new(&session, name) }.lead(value).await

@@ -146,7 +146,7 @@ mod tests {
         let paths = Mutex::<Vec<String>>::default();
         let count = |method: &str| lock(&paths).iter().filter(|path: &&String| path.ends_with(method)).count();
 
-        let puts = async { client.put("a", "1").await.and(client.put("b", "2").await) };
+        let puts = async { client.key("a").put("1").await.and(client.key("b").put("2").await) };
         tokio::select! {
             written = puts => drop(written.unwrap()),
             never = serve(&listener, 7, &paths) => match never {},
@@ -160,7 +160,7 @@ mod tests {
         drop(connection);
 
         tokio::select! {
-            written = client.put("c", "3") => panic!("{written:?}"),
+            written = client.key("c").put("3") => panic!("{written:?}"),
             () = harness::until("the client has tried twice", async || count("/Status") > 2) => {}
             never = serve(&listener, 8, &paths) => match never {},
         }

@@ -74,7 +74,7 @@ impl Session {
         let client = self.client();
         while client.sleep(POLL_INTERVAL).await.is_ok() {
             let is_cut_off = matches!(client.backend.target(), Target::Remote(remote) if remote.are_watches_cut_off());
-            if is_cut_off && client.get(key.clone()).await.is_ok_and(|stored| !stored.is_some_and(|kv| condition(&kv))) {
+            if is_cut_off && client.key(key).get().await.is_ok_and(|stored| !stored.is_some_and(|kv| condition(&kv))) {
                 return;
             }
         }

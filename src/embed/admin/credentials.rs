@@ -34,22 +34,14 @@ pub struct CredentialsSummary {
 }
 
 impl Admin {
-    /// As [`issue_credentials`](Self::issue_credentials) with the default options, but certifies the key with which this `Admin` connects,
-    /// instead of a new key. It also works with servers of release 0.1.2.
-    ///
-    /// # Errors
-    /// See [`Admin`]; `Io`.
-    pub async fn write_credentials(&self, dir: &Path) -> Result<String> {
-        self.fetch_credentials(Kind::Credentials(Hello {}), self.own_key()?, dir).await
-    }
-
     /// Writes `ca.crt`, `client.crt` and `client.key` for etcd's clients into a directory. Returns the id of the credentials.
     ///
     /// # Errors
     /// See [`Admin`]; `Io`.
     pub async fn issue_credentials(&self, dir: &Path, options: &CredentialsOptions) -> Result<String> {
-        // Fails early if the cluster does not have its own CA.
-        self.own_key()?;
+        if self.dialer.tls.is_none() {
+            return Err(ineligible(NO_OWN_CA, "credentials exist only with certificates from KV_TOKEN"));
+        }
 
         let key = NodeKey::generate()?;
         let request = CredentialsRequest {
@@ -58,7 +50,13 @@ impl Admin {
             lifetime_ms: options.lifetime.as_millis().try_into().unwrap_or(u64::MAX),
             is_read_only: options.is_read_only,
         };
-        self.fetch_credentials(Kind::Issue(request), &key, dir).await
+        let Outcome { certificate, authorities, .. } = self.send_to_server(&Request::Command(Kind::Issue(request))).await?;
+        let authorities: String = authorities.iter().map(|der| certificate_pem(der)).collect();
+        make_dir(dir)?;
+        for (name, content) in [("ca.crt", authorities), ("client.key", key.to_pem()), ("client.crt", certificate_pem(&certificate))] {
+            write_whole(dir, name, content.as_bytes())?;
+        }
+        Ok(NodeId(key.derived_id()).to_string())
     }
 
     /// Lists the credentials that are neither expired nor revoked, sorted by name. Credentials issued by release 0.1.2 are not listed.
@@ -88,22 +86,5 @@ impl Admin {
     pub async fn revoke_credentials(&self, name: &str, force: bool) -> Result<Vec<String>> {
         let outcome = self.send_to_server(&Request::Command(Kind::Revoke(Revocation { name: name.into(), force }))).await?;
         Ok(outcome.credentials.into_keys().collect())
-    }
-
-    /// The key with which this `Admin` connects. Fails if the cluster does not have its own CA.
-    fn own_key(&self) -> Result<&NodeKey> {
-        let no_ca = || ineligible(NO_OWN_CA, "credentials exist only with certificates from KV_TOKEN");
-        Ok(self.dialer.tls.as_ref().ok_or_else(no_ca)?.key())
-    }
-
-    /// Sends `command`, which requests a certificate for `key`, and writes the three files. Returns the id of the credentials.
-    async fn fetch_credentials(&self, command: Kind, key: &NodeKey, dir: &Path) -> Result<String> {
-        let Outcome { certificate, authorities, .. } = self.send_to_server(&Request::Command(command)).await?;
-        let authorities: String = authorities.iter().map(|der| certificate_pem(der)).collect();
-        make_dir(dir)?;
-        for (name, content) in [("ca.crt", authorities), ("client.key", key.to_pem()), ("client.crt", certificate_pem(&certificate))] {
-            write_whole(dir, name, content.as_bytes())?;
-        }
-        Ok(NodeId(key.derived_id()).to_string())
     }
 }

@@ -72,9 +72,10 @@ pub struct RestoredNode {
 }
 
 /// Restores a backup as the server of a new cluster, in the directory of the node with this configuration. See the [module](self). It
-/// blocks on the disk. `file` may be the URL of a backup in an object store. The new revision is the backup's revision plus
-/// [`bump_revision`](RestoreOptions::bump_revision). Pass [`BUMP_REVISION`](crate::backup::BUMP_REVISION), or 0 to keep the revision if no
-/// client has ever watched the store.
+/// blocks on the disk. `file` may be the URL of a backup in an object store.
+///
+/// The options that apply are `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir`, `etcd_max_learners`, `progress`, `latest`,
+/// `to_revision`, `to_time` and `key_file`. The others follow from the node's configuration, and so does the key file by default.
 ///
 /// # Errors
 /// These errors leave the directory unchanged:
@@ -84,17 +85,7 @@ pub struct RestoredNode {
 /// - `Io`.
 ///
 /// Otherwise the error is `Failed`, and its text says where the old content is.
-pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64) -> Result<RestoredNode> {
-    restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
-}
-
-/// As [`restore()`], with the options `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir`, `etcd_max_learners`, `progress`,
-/// `latest`, `to_revision`, `to_time` and `key_file`. The other options follow from the node's configuration, and so does the key file
-/// by default.
-///
-/// # Errors
-/// As [`restore()`].
-pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOptions) -> Result<RestoredNode> {
+pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOptions) -> Result<RestoredNode> {
     let mut config = config.clone();
     config.validate()?;
     config.log_warnings();
@@ -345,12 +336,16 @@ mod tests {
     }
 
     /// The state and the data belong to the same new cluster, as after a bootstrap, and the old content is kept.
+    fn bump(bump_revision: u64) -> RestoreOptions {
+        RestoreOptions { bump_revision, ..RestoreOptions::new("") }
+    }
+
     #[test]
     fn restored_node_is_bound_to_new_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let file = backup(dir.path());
         let data_dir = dir.path().join("data");
-        let first = restore(&file, &config(&data_dir), 100).unwrap();
+        let first = restore(&file, &config(&data_dir), &bump(100)).unwrap();
         assert_eq!((first.server.backup_revision, first.server.revision, first.server.from_cluster_id), (1, 101, 7));
         assert_eq!(first.server.aside, None);
         assert_eq!(names(&data_dir), ["LOCK", "cluster-record", "kv-state.json", "server"]);
@@ -362,10 +357,10 @@ mod tests {
         assert_eq!(raft_cluster_id(&known.decision), Some(identity.cluster_id));
         assert_eq!((identity.cluster_id, identity.member_id), (first.server.cluster_id, first.server.member_id));
         // While a node runs nothing is changed.
-        assert!(matches!(restore(&file, &config(&data_dir), 100), Err(Error::Locked { .. })));
+        assert!(matches!(restore(&file, &config(&data_dir), &bump(100)), Err(Error::Locked { .. })));
         let node = held.node();
         drop(held);
-        let second = restore(&file, &config(&data_dir), 0).unwrap();
+        let second = restore(&file, &config(&data_dir), &bump(0)).unwrap();
         assert!(second.cluster != first.cluster && second.server.cluster_id != first.server.cluster_id);
         let aside = second.server.aside.unwrap();
         assert_eq!(names(&aside), ["cluster-record", "kv-state.json", "server"]);
@@ -382,7 +377,7 @@ mod tests {
         let parts = [state_file::FILE, node_dir::SERVER, record_file::FILE];
         for moved in 0..=2 * parts.len() {
             let _ = fs::remove_dir_all(&data_dir);
-            let first = restore(&file, &config(&data_dir), 0).unwrap();
+            let first = restore(&file, &config(&data_dir), &bump(0)).unwrap();
             // Only the former node has a key. With that key, a node that has certificate files would refuse to start.
             if moved == 1 {
                 fs::write(data_dir.join(node_dir::KEY), "former key").unwrap();
@@ -455,7 +450,7 @@ mod tests {
         let aside = data_dir.join("old-before");
         for cut_off in 1..=3 {
             let _ = fs::remove_dir_all(&data_dir);
-            let first = restore(&file, &config(&data_dir), 0).unwrap();
+            let first = restore(&file, &config(&data_dir), &bump(0)).unwrap();
             // Interrupt after step 1 (state file moved aside), 2 (data moved aside) or 3 (new data moved into place).
             fs::create_dir(&aside).unwrap();
             fs::rename(data_dir.join(state_file::FILE), aside.join(state_file::FILE)).unwrap();
@@ -468,7 +463,7 @@ mod tests {
             }
             let opened = NodeDir::open(&data_dir, &DirOptions::default());
             assert!(matches!(&opened, Err(Error::Format { what, .. }) if what.contains("restore")), "{cut_off}: {opened:?}");
-            let again = restore(&file, &config(&data_dir), 0).unwrap();
+            let again = restore(&file, &config(&data_dir), &bump(0)).unwrap();
             assert!(again.cluster != first.cluster && !data_dir.join(RESTORING).exists());
             NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
             assert!(aside.join(state_file::FILE).exists());
@@ -481,16 +476,16 @@ mod tests {
         let file = dir.path().join("no backup");
         let data_dir = dir.path().join("parent/data");
         fs::write(&file, "no backup").unwrap();
-        restore(&file, &config(&data_dir), 0).unwrap_err();
+        restore(&file, &config(&data_dir), &bump(0)).unwrap_err();
         assert_eq!(names(dir.path()), ["no backup"]);
         let etcd = EmbedConfig { backend: Backend::Etcd, addr: vec!["http://127.0.0.1:1".parse().unwrap()], ..EmbedConfig::default() };
-        assert!(matches!(restore(&file, &etcd, 0), Err(Error::Config(what)) if what.contains("KV_BACKEND")));
+        assert!(matches!(restore(&file, &etcd, &bump(0)), Err(Error::Config(what)) if what.contains("KV_BACKEND")));
         // The system resolves this name to loopback, without a name server.
         let nowhere = EmbedConfig { join: vec!["0x7f000001".into()], ..config(&data_dir) };
-        assert!(matches!(restore(&file, &nowhere, 0), Err(Error::Config(what)) if what.contains("ADVERTISE_IP")));
+        assert!(matches!(restore(&file, &nowhere, &bump(0)), Err(Error::Config(what)) if what.contains("ADVERTISE_IP")));
         // A step that fails is undone.
         let good = backup(dir.path());
-        let first = restore(&good, &config(&data_dir), 0).unwrap();
+        let first = restore(&good, &config(&data_dir), &bump(0)).unwrap();
         let working = data_dir.join(RESTORING);
         fs::create_dir(&working).unwrap();
         assert!(matches!(install_staged(&data_dir), Err(Error::Io { .. })));

@@ -50,14 +50,12 @@ mod proposer;
 mod stored;
 mod types;
 
-pub use self::join::JOIN_TICKS;
 use self::join::KnownClusters;
 pub use self::message::{NodeRequest, NodeResponse};
 pub(crate) use self::open_list::OpenList;
 use self::policy::BootstrapPolicy;
 pub(crate) use self::policy::Mandate;
 use self::proposer::ClusterProposal;
-pub use self::proposer::{ATTEMPT_TICKS, RANK_TICKS};
 #[cfg(test)]
 pub(crate) use self::types::node_info;
 pub use self::types::{
@@ -230,7 +228,6 @@ impl PaxosNode {
 
     /// The fields that can affect which decision is made, by which the exhaustive model recognizes equivalent states. The omitted fields
     /// affect only when a step is tried, and the exhaustive model tries every step at all times.
-    #[doc(hidden)]
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
         (&self.me.node, &self.state, self.own, self.round, &self.proposal, self.serves, self.clusters.essence(), self.may_bootstrap())
     }
@@ -384,7 +381,6 @@ impl PaxosNode {
     }
 
     /// Makes a server a client of its cluster, after its member was removed.
-    #[doc(hidden)]
     pub fn demote(&mut self) -> Vec<Effect> {
         let Some((Role::Server, known)) = self.bound() else { return Vec::new() };
         self.state = NodeState::Bound { role: Role::Client, known: known.clone() };

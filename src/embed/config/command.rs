@@ -58,7 +58,7 @@ impl EmbedConfig {
         self.join.sort();
         self.join.dedup();
         // A command bootstraps nothing, so KV_SERVERS need not fit this list.
-        self.server_count = Some(1);
+        self.servers = super::Servers::One;
         Ok(())
     }
 

@@ -81,17 +81,13 @@ const SETTINGS: &[Setting] = &[
     })),
     alias("KV_ADDR", "ETCD_ENDPOINTS", |config, text| put(&mut config.addr, entries(text).map(etcd_url).collect())),
     setting("JOIN", |config, text| put(&mut config.join, Ok(entries(text).map(str::to_owned).collect()))),
-    setting("KV_SERVERS", |config, text| {
-        (config.servers, config.server_count) = match keyword(text).as_str() {
-            "auto" => (Servers::Auto, None),
-            "1" => (Servers::One, None),
-            "3" => (Servers::Three, None),
-            // `Servers` has no variant for five; `server_count` overrides it.
-            "5" => (Servers::Auto, Some(5)),
-            _ => return Err("it must be 1, 3, 5 or auto".into()),
-        };
-        Ok(())
-    }),
+    setting("KV_SERVERS", |config, text| put(&mut config.servers, match keyword(text).as_str() {
+        "auto" => Ok(Servers::Auto),
+        "1" => Ok(Servers::One),
+        "3" => Ok(Servers::Three),
+        "5" => Ok(Servers::Five),
+        _ => Err("it must be 1, 3, 5 or auto".into()),
+    })),
     setting("KV_BOOTSTRAP", |config, text| put(&mut config.bootstrap, switch(text))),
     setting("KV_BOOTSTRAP_DELAY", |config, text| put(&mut config.bootstrap_delay, parse_duration(text))),
     setting("KV_ZONE", |config, text| put(&mut config.zone, Ok(text.into()))),

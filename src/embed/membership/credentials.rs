@@ -46,7 +46,7 @@ pub(super) fn issue_to_reader(node: &NodeContext, identity: Option<&NodeIdentity
     Ok(Outcome { certificate, authorities: node.trust().authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
 }
 
-/// Issues unnamed credentials for the sender's key.
+/// Issues unnamed credentials for the sender's key, as `quorate node credentials` of 0.1.8 asks.
 pub(super) async fn issue_to_sender(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
     // Require a derived id. Any other id is not tied to the sender's key, so it could be another node's.
     let key = identity.filter(|identity| tls::is_derived(identity.node)).ok_or_else(no_own_ca)?.key.clone().into();

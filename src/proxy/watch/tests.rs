@@ -81,7 +81,7 @@ async fn stream_outlasts_a_restart_of_the_store() {
     assert!(responses.message().await.unwrap().unwrap().created);
 
     proxy.stop_store().await;
-    proxy.start_store().await.put("a", "1").await.unwrap();
+    proxy.start_store().await.key("a").put("1").await.unwrap();
     assert_eq!(responses.message().await.unwrap().unwrap().events.len(), 1);
     proxy.stop_store().await;
 }

@@ -65,7 +65,7 @@ impl Site {
         host.user_add("root", None).await.unwrap();
         host.user_grant_role("root", "root").await.unwrap();
         host.auth_enable().await.unwrap();
-        host.put("q/holder", "").await.unwrap();
+        host.key("q/holder").put("").await.unwrap();
         Site { server, host, channel, _dir: dir }
     }
 
@@ -176,7 +176,7 @@ async fn waiter_is_refused_once_its_user_is_locked_out() {
         for (waiter, refusal) in waiters.into_iter().zip([["permission denied"; 2].as_slice(), &["invalid auth token"; 3]].concat()) {
             assert_eq!(outcome(waiter).await, Err(format!("etcdserver: {refusal}")));
         }
-        host.put("q/holder", "").await.unwrap();
+        host.key("q/holder").put("").await.unwrap();
         site.until_waiting(0).await;
         site.server.shutdown().await.unwrap();
     }

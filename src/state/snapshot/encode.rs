@@ -49,6 +49,7 @@ impl Encoder {
     ///
     /// # Errors
     /// `Error::Failed` if the header is inconsistent or its version is too long.
+    #[cfg(any(test, fuzzing))]
     pub fn new(header: &Header) -> Result<Encoder> {
         Encoder::with_trailer(header, Trailer::Sha256)
     }

@@ -362,7 +362,7 @@ pub struct SegmentScan {
 /// returns is reported as damage at that record.
 ///
 /// ```
-/// use quorate::storage::wal::{SegmentError, decode_segment};
+/// use quorate::internals::storage::wal::{SegmentError, decode_segment};
 /// let error = decode_segment(b"no segment", None, &mut |_| Ok(())).unwrap_err();
 /// assert!(matches!(error, SegmentError::Damaged { offset: 0, .. }));
 /// ```

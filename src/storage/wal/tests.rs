@@ -840,7 +840,7 @@ fn decoder_rejects_out_of_order_frames() {
     };
     let decode = |bytes: &[u8], expected| decode_segment(bytes, expected, &mut |_| Ok(()));
     let fine = decode(&build(&[(7, false), (8, false), (8, true)]), None).unwrap();
-    assert_eq!((fine.frames, fine.last_frame, fine.tail), (2, 8, SegmentTail::Marked));
+    assert_eq!((fine.frames, fine.last_frame, fine.tail), (2, 8, frame::SegmentTail::Marked));
     assert_eq!(decode(&build(&[(7, false)]), Some(6)).unwrap_err(), SegmentError::Gap { expected: 6, found: 7 });
     assert_eq!(decode(&build(&[]), Some(6)).unwrap().frames, 0);
     let damaged = |result| assert!(matches!(result, Err(SegmentError::Damaged { .. })), "{result:?}");

@@ -40,7 +40,6 @@ const CODES: [&str; 17] = [
 #[allow(missing_docs)]
 pub enum MethodKind {
     Unary,
-    ClientStream,
     ServerStream,
     BidiStream,
 }
@@ -49,7 +48,6 @@ impl MethodKind {
     fn name(self) -> &'static str {
         match self {
             MethodKind::Unary => "unary",
-            MethodKind::ClientStream => "client_stream",
             MethodKind::ServerStream => "server_stream",
             MethodKind::BidiStream => "bidi_stream",
         }

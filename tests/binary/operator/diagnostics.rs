@@ -57,7 +57,7 @@ fn rows(table: &Value) -> &[Value] {
 async fn commands_pass_over_a_stranger_among_the_endpoints() {
     let cluster = harness::Cluster::builder(harness::binary()).start().await;
     let stranger = single_member(&[]).await;
-    client_of(&cluster[0].url(), "").put("ours", "value").await.unwrap();
+    client_of(&cluster[0].url(), "").key("ours").put("value").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let with_members = |count: usize| {
         let urls: Vec<_> = std::iter::once(&stranger).chain(cluster.iter().take(count)).map(Member::url).collect();

@@ -86,12 +86,12 @@ async fn reset_and_restore_return_to_exact_states() {
             cluster.set_no_space(true).await.unwrap();
             cluster.stop_member(0).await.unwrap();
             cluster.restore(&checkpoint).await.unwrap();
-            assert_eq!(cluster.client().get("later").await.unwrap(), None);
-            assert_eq!(cluster.client().get("key").await.unwrap().unwrap().lease, lease);
+            assert_eq!(cluster.client().key("later").get().await.unwrap(), None);
+            assert_eq!(cluster.client().key("key").get().await.unwrap().unwrap().lease, lease);
         }
         cluster.inject(Fault::fail(ApplyError::NoLeader)).unwrap();
         cluster.reset().await.unwrap();
-        assert_eq!(cluster.client().put("first", "").await.unwrap().header.unwrap().revision, 2);
+        assert_eq!(cluster.client().key("first").put("").await.unwrap().header.unwrap().revision, 2);
         assert_eq!(cluster.client().leases().await.unwrap(), [0; 0]);
         assert!(TestServer::start().await.unwrap().restore(&checkpoint).await.is_err());
     }
@@ -162,7 +162,7 @@ async fn faults_fail_delay_or_hide_matching_requests() {
     }
 
     server.inject(Fault::lose_response().prefix("a/")).unwrap();
-    assert_eq!(server.client().put("a/1", "stored").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(server.client().key("a/1").put("stored").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_eq!(client.get("a/1").await.unwrap().unwrap(), "stored");
 
     server.inject(Fault::delay(HOUR)).unwrap();
@@ -182,14 +182,14 @@ async fn compaction_cancels_watches_and_no_space_refuses_puts() {
     let server = TestServer::start().await.unwrap();
     let client = server.client();
     let mut watcher = client.watch(WatchCreateRequest { key: "key".into(), start_revision: 2, ..Default::default() }).unwrap();
-    client.put("key", "").await.unwrap();
+    client.key("key").put("").await.unwrap();
     watcher.next().await.unwrap();
     assert_eq!(server.compact().await.unwrap(), 2);
     assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Compacted { revision: 2 }))));
 
     // This watch replays revisions from before its listing to detect a restored store. A compaction must still make it list again.
-    client.put("other", "").await.unwrap();
-    let mut updates = client.list_then_watch("key");
+    client.key("other").put("").await.unwrap();
+    let mut updates = client.prefix("key").list_then_watch();
     assert!(matches!(updates.next().await, Ok(ListUpdate::Snapshot(_))));
     let is_listed_again = async || {
         server.compact().await.unwrap();
@@ -201,9 +201,9 @@ async fn compaction_cancels_watches_and_no_space_refuses_puts() {
     eventually("a second listing", TIMEOUT, is_listed_again).await;
 
     server.set_no_space(true).await.unwrap();
-    assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::NoSpace);
+    assert_eq!(client.key("key").put("").await.unwrap_err().kind(), ErrorKind::NoSpace);
     server.set_no_space(false).await.unwrap();
-    client.put("key", "").await.unwrap();
+    client.key("key").put("").await.unwrap();
 }
 
 #[tokio::test]
@@ -243,11 +243,11 @@ async fn tls_and_root_user_survive_a_reset() {
         let mut options = TestOptions::default();
         (options.tls, options.root_password) = (Some(tls), Some(Secret::new("secret")));
         let cluster = TestCluster::start_with(options).await.unwrap();
-        cluster.client().put("key", "").await.unwrap();
+        cluster.client().key("key").put("").await.unwrap();
         cluster.reset().await.unwrap();
-        assert_eq!(cluster.client().get("key").await.unwrap(), None);
+        assert_eq!(cluster.client().key("key").get().await.unwrap(), None);
         let without_login = RemoteOptions::default().with_tls(cluster.tls_files().clone());
-        let put = Client::remote(cluster.endpoints().to_vec(), without_login).unwrap().put("key", "").await;
+        let put = Client::remote(cluster.endpoints().to_vec(), without_login).unwrap().key("key").put("").await;
         assert_eq!(put.err().map(|error| error.kind()), (tls == TestTls::Server).then_some(ErrorKind::PermissionDenied));
     }
 }
@@ -282,19 +282,19 @@ async fn nodes_become_read_only_and_recover() {
     assert!(client.lease_time_to_live(lease).await.unwrap().is_none());
     nodes.move_leader(Some(1)).await.unwrap();
     nodes.inject(Fault::lose_response().method("Put").prefix("key")).unwrap();
-    assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(client.key("key").put("").await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
 
     nodes.inject(Fault::fail(ApplyError::PermissionDenied)).unwrap();
-    client.get("health").await.unwrap();
+    client.key("health").get().await.unwrap();
     assert_eq!(nodes.pending_faults(), 1);
     nodes.clear_faults();
 
     nodes.lose_quorum().await.unwrap();
-    assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(client.key("key").put("").await.unwrap_err().kind(), ErrorKind::Unavailable);
     nodes.restore_quorum().await.unwrap();
-    assert!(client.get("key").await.unwrap().is_some());
+    assert!(client.key("key").get().await.unwrap().is_some());
     nodes.reset().await.unwrap();
-    assert_eq!(nodes.node(3).unwrap().client().get("key").await.unwrap(), None);
+    assert_eq!(nodes.node(3).unwrap().client().key("key").get().await.unwrap(), None);
     drop(nodes);
     assert!(!dir.unwrap().parent().unwrap().exists());
 }

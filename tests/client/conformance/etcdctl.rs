@@ -13,16 +13,16 @@ async fn shares_locks(store: &Store) {
     let session = client.session(60).await.unwrap();
     let lock = session.lock("l").await.unwrap();
     let other = start_etcdctl(&url, &["lock", "l"]);
-    while client.list("l/").await.unwrap().kvs.len() < 2 {}
+    while client.prefix("l/").list().await.unwrap().kvs.len() < 2 {}
     assert_eq!(other.printed(), "", "etcdctl did not wait for the lock");
     let mine = lock.revision();
     lock.unlock().await.unwrap();
     let key = other.wait_for_lines(1).await[0].clone();
     assert!(session.try_lock("l").await.unwrap().is_none());
-    let theirs = client.list("l/").await.unwrap().kvs;
+    let theirs = client.prefix("l/").list().await.unwrap().kvs;
     assert!(theirs.len() == 1 && theirs[0].key == key && theirs[0].create_revision > mine, "{theirs:?}, {key}");
     let (lock, ()) = futures_util::join!(session.lock("l"), async {
-        while client.list("l/").await.unwrap().kvs.len() < 2 {}
+        while client.prefix("l/").list().await.unwrap().kvs.len() < 2 {}
         other.interrupt();
     });
     assert!(lock.unwrap().revision() > theirs[0].create_revision);
@@ -38,7 +38,7 @@ async fn shares_elections(store: &Store) {
     let session = client.session(60).await.unwrap();
     let election = session.election("e");
     let (lead, ()) = futures_util::join!(election.campaign("ours"), async {
-        while client.list("e/").await.unwrap().kvs.len() < 2 {}
+        while client.prefix("e/").list().await.unwrap().kvs.len() < 2 {}
         theirs.interrupt();
     });
     let lead = lead.unwrap();

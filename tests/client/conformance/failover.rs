@@ -36,18 +36,18 @@ async fn three_members() -> (Vec<Server>, TempDir) {
     let ports = in_process::ports();
     let servers = in_process::start_all(|at| in_process::config(dir.path(), &ports, at)).await;
     let client = servers[0].client();
-    insist_remotely("the first write", || client.put("ready", "1")).await;
+    insist_remotely("the first write", || client.key("ready").put("1")).await;
     (servers, dir)
 }
 
 fn spawn_put(client: &Client, key: &'static str, value: &'static str) -> JoinHandle<quorate::Result<PutResponse>> {
     let client = client.clone();
-    tokio::spawn(async move { client.put(key, value).await })
+    tokio::spawn(async move { client.key(key).put(value).await })
 }
 
 fn spawn_get(client: &Client, key: &'static str) -> JoinHandle<quorate::Result<Option<KeyValue>>> {
     let client = client.clone();
-    tokio::spawn(async move { client.get(key).await })
+    tokio::spawn(async move { client.key(key).get().await })
 }
 
 fn urls(gates: &[Gate]) -> Vec<String> {
@@ -77,7 +77,7 @@ async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> Outcomes
             break;
         }
         let key = format!("w/{writer}/{number}");
-        match client.put(key.clone(), "x").await {
+        match client.key(&key).put("x").await {
             Ok(_) => outcomes.done.insert(key),
             Err(err) if err.kind().nothing_was_done() => outcomes.not_done.insert(key),
             Err(err) => {
@@ -98,7 +98,7 @@ async fn writes_watches_and_sessions_fail_over() {
     let (mut servers, _dir) = three_members().await;
     let mut gates = gates(&servers).await;
     let client = remote_client(&urls(&gates));
-    client.put("begin", "1").await.unwrap();
+    client.key("begin").put("1").await.unwrap();
     let start = client.revision() + 1;
     let session = client.session(TTL).await.unwrap();
     client.put_with(PutRequest::new("session", "").with_lease(session.lease())).await.unwrap();
@@ -134,7 +134,7 @@ async fn writes_watches_and_sessions_fail_over() {
     let at = in_use(&client, &gates).await;
     servers.remove(at).shutdown().await.unwrap();
     gates.remove(at).cut().await;
-    insist_remotely("a write with two of three", || client.put("still", "1")).await;
+    insist_remotely("a write with two of three", || client.key("still").put("1")).await;
     stop.store(true, Ordering::SeqCst);
     let mut outcomes = Outcomes::default();
     for writer in writers {
@@ -143,10 +143,10 @@ async fn writes_watches_and_sessions_fail_over() {
         outcomes.not_done.extend(one.not_done);
         outcomes.unknown.extend(one.unknown);
     }
-    insist_remotely("the last write", || client.put("w/end", "1")).await;
+    insist_remotely("the last write", || client.key("w/end").put("1")).await;
     let seen = tokio::time::timeout(TIMEOUT, watching).await.expect("the watcher receives the last event").unwrap();
 
-    let listing = client.list("w/").await.unwrap();
+    let listing = client.prefix("w/").list().await.unwrap();
     assert!(listing.kvs.iter().all(|kv| kv.version == 1 || kv.key == "w/end"), "a write was applied twice");
     let stored: BTreeMap<String, i64> =
         listing.kvs.iter().map(|kv| (String::from_utf8(kv.key.to_vec()).unwrap(), kv.mod_revision)).collect();
@@ -160,7 +160,7 @@ async fn writes_watches_and_sessions_fail_over() {
     let Outcomes { done, not_done, unknown } = outcomes;
     println!("{rounds} rounds: {} writes done, {} not done, {} unknown", done.len(), not_done.len(), unknown.len());
     // If the machine stalls for a long time the session may be lost, but the session must then report the loss.
-    let has_session_key = client.get("session").await.unwrap().is_some();
+    let has_session_key = client.key("session").get().await.unwrap().is_some();
     println!("the session {}", if session.is_lost() { "was lost" } else { "survived" });
     assert!(has_session_key || session.is_lost());
     in_process::stop_all(servers).await;
@@ -175,12 +175,12 @@ async fn write_with_lost_response_is_not_retried() {
     let second = Gate::new(server.client_addrs()[0]).await;
     let client = remote_client(&[first.url(), second.url()]);
     let direct = server.client();
-    client.put("a", "0").await.unwrap();
+    client.key("a").put("0").await.unwrap();
     assert_eq!(client.endpoint().unwrap().to_string(), first.url());
 
     first.mute();
     let write = spawn_put(&client, "a", "1");
-    until("the write is applied", async || direct.get("a").await.unwrap().unwrap().value == "1").await;
+    until("the write is applied", async || direct.key("a").get().await.unwrap().unwrap().value == "1").await;
     let read = spawn_get(&client, "a");
     tokio::time::sleep(Duration::from_millis(100)).await;
     first.cut().await;
@@ -188,16 +188,16 @@ async fn write_with_lost_response_is_not_retried() {
     assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
     assert_eq!(read.await.unwrap().unwrap().unwrap().value, "1");
     assert_eq!(client.endpoint().unwrap().to_string(), second.url());
-    let a = client.get("a").await.unwrap().unwrap();
+    let a = client.key("a").get().await.unwrap().unwrap();
     assert_eq!((a.version, &a.value[..]), (2, &b"1"[..]));
 
     // If the connection is refused nothing was sent, so the client tries another endpoint.
     let third = remote_client(&[first.url(), second.url()]);
-    third.put("a", "2").await.unwrap();
-    assert_eq!(client.get("a").await.unwrap().unwrap().version, 3);
+    third.key("a").put("2").await.unwrap();
+    assert_eq!(client.key("a").get().await.unwrap().unwrap().version, 3);
     let options = RemoteOptions::default().with_request_timeout(Duration::from_millis(500));
     let nowhere = Client::remote(vec![first.url().parse().unwrap()], options).unwrap();
-    let refused = nowhere.put("a", "3").await.unwrap_err();
+    let refused = nowhere.key("a").put("3").await.unwrap_err();
     assert!(refused.kind() == ErrorKind::Unavailable && refused.to_string().contains(&first.url()), "{refused}");
     server.shutdown().await.unwrap();
 }
@@ -208,33 +208,33 @@ async fn reconnected_watch_reports_compaction() {
     let (_dir, server) = start_member(with_client_port).await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let (client, direct) = (remote_client(&[gate.url()]), server.client());
-    direct.put("k/1", "1").await.unwrap();
+    direct.key("k/1").put("1").await.unwrap();
     let mut watcher = client.watch(watch("k/", 2)).unwrap();
-    let mut updates = client.list_then_watch("k/");
+    let mut updates = client.prefix("k/").list_then_watch();
     assert!(matches!(watcher.next().await.unwrap(), Some(WatchMessage::Events(events)) if events.len() == 1));
     let Ok(ListUpdate::Snapshot(listing)) = updates.next().await else { panic!("the listing comes first") };
     assert_eq!((listing.revision, listing.kvs.len()), (2, 1));
-    direct.put("k/2", "1").await.unwrap();
+    direct.key("k/2").put("1").await.unwrap();
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Events(events) if events[0].kv.key == "k/2"));
     assert!(matches!(watcher.next().await.unwrap(), Some(WatchMessage::Events(events)) if events[0].kv.key == "k/2"));
 
     // A short disconnection loses nothing: the watcher gets the events that it missed.
     gate.cut().await;
-    direct.put("k/3", "1").await.unwrap();
+    direct.key("k/3").put("1").await.unwrap();
     gate.mend().await;
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Events(events) if events[0].kv.key == "k/3"));
     assert!(matches!(watcher.next().await.unwrap(), Some(WatchMessage::Events(events)) if events[0].kv.key == "k/3"));
 
     gate.cut().await;
-    direct.delete("k/1").await.unwrap();
-    direct.put("k/4", "1").await.unwrap();
+    direct.key("k/1").delete().await.unwrap();
+    direct.key("k/4").put("1").await.unwrap();
     direct.compact(6).await.unwrap();
     gate.mend().await;
     assert_eq!(watcher.next().await.unwrap(), Some(WatchMessage::Compacted { revision: 6 }));
     assert_eq!(watcher.next().await.unwrap(), None);
     let Ok(ListUpdate::Snapshot(listing)) = updates.next().await else { panic!("the keys are listed again") };
     assert_eq!(listing.kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [b"k/2", b"k/3", b"k/4"]);
-    direct.put("k/5", "1").await.unwrap();
+    direct.key("k/5").put("1").await.unwrap();
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Events(events) if events[0].kv.key == "k/5"));
     server.shutdown().await.unwrap();
 }
@@ -247,10 +247,10 @@ async fn endpoint_changes_are_followed() {
     let url = |gate: &Gate| gate.url().parse::<Url>().unwrap();
     let (known, changing) = tokio::sync::watch::channel(vec![url(&gates[0])]);
     let client = Client::remote(changing, RemoteOptions::default()).unwrap();
-    insist_remotely("a write", || client.put("a", "1")).await;
+    insist_remotely("a write", || client.key("a").put("1")).await;
     assert_eq!(client.endpoint(), Some(url(&gates[0])));
     known.send_replace(vec![url(&gates[1]), url(&gates[2])]);
-    insist_remotely("a write", || client.put("a", "2")).await;
+    insist_remotely("a write", || client.key("a").put("2")).await;
     assert!(client.endpoint().is_some_and(|now| now != url(&gates[0])));
 
     for server in &servers {
@@ -261,7 +261,7 @@ async fn endpoint_changes_are_followed() {
     let client = Client::remote(vec![url(&gates[0])], options).unwrap();
     until("the members are known", async || client.last_members().len() == 3).await;
     gates[0].cut().await;
-    insist_remotely("a write elsewhere", || client.put("a", "3")).await;
+    insist_remotely("a write elsewhere", || client.key("a").put("3")).await;
     let direct: Vec<String> = servers.iter().map(|server| format!("http://{}", server.client_addrs()[0])).collect();
     assert!(client.endpoint().is_some_and(|now| direct.contains(&now.to_string())));
     in_process::stop_all(servers).await;
@@ -275,12 +275,12 @@ async fn without_a_leader_only_serializable_reads_are_served() {
     let last = servers.pop().unwrap();
     let options = RemoteOptions::default().with_request_timeout(Duration::from_secs(3));
     let client = Client::remote(vec![format!("http://{}", last.client_addrs()[0]).parse().unwrap()], options).unwrap();
-    insist_remotely("a write", || client.put("a", "1")).await;
+    insist_remotely("a write", || client.key("a").put("1")).await;
     let session = client.session(10).await.unwrap();
     in_process::stop_all(servers).await;
-    until("the member reports no leader", async || matches!(client.put("b", "1").await, Err(err) if err.kind() == ErrorKind::NoLeader))
+    until("the member reports no leader", async || matches!(client.key("b").put("1").await, Err(err) if err.kind() == ErrorKind::NoLeader))
         .await;
-    assert_eq!(client.get("a").await.unwrap_err().kind(), ErrorKind::NoLeader);
+    assert_eq!(client.key("a").get().await.unwrap_err().kind(), ErrorKind::NoLeader);
     let local = client.range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await.unwrap();
     assert_eq!(local.count, 1);
     tokio::time::timeout(TIMEOUT, session.lost()).await.expect("the session is lost");
@@ -302,7 +302,7 @@ async fn lock_cancelled_during_acquisition_is_released() {
         let session = session.clone();
         async move { session.lock("l").await.map(drop) }
     });
-    until("the lock key exists", async || direct.list("l/").await.unwrap().kvs.len() == 1).await;
+    until("the lock key exists", async || direct.prefix("l/").list().await.unwrap().kvs.len() == 1).await;
     locking.abort();
     assert!(locking.await.unwrap_err().is_cancelled());
     gate.cut().await;
@@ -324,26 +324,26 @@ async fn client_fails_cleanly_after_node_shutdown() {
     let vars = [("KV_BACKEND".to_owned(), "etcd".to_owned()), ("KV_ADDR".to_owned(), address)];
     let node = Node::start(EmbedConfig::from_vars(vars).unwrap()).await.unwrap();
     let client = node.client().clone();
-    client.put("a", "1").await.unwrap();
+    client.key("a").put("1").await.unwrap();
     let session = client.session(600).await.unwrap();
     let lock = session.lock("l").await.unwrap();
     let mut watcher = client.watch(watch("a", 1)).unwrap();
     assert!(matches!(watcher.next().await.unwrap(), Some(WatchMessage::Events(_))));
-    let mut updates = client.list_then_watch("a");
+    let mut updates = client.prefix("a").list_then_watch();
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Snapshot(_)));
     // Responses no longer arrive, so these requests are still in progress when the node stops.
     gate.mute();
     let reads: Vec<_> = (0..32).map(|_| spawn_get(&client, "a")).collect();
     let write = spawn_put(&client, "b", "1");
-    until("the write is applied", async || server.client().get("b").await.unwrap().is_some()).await;
+    until("the write is applied", async || server.client().key("b").get().await.unwrap().is_some()).await;
     node.shutdown().await.unwrap();
     for read in reads {
         read.await.expect("no panic").unwrap_err();
     }
     assert_eq!(write.await.expect("no panic").unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     for _ in 0..3 {
-        assert!(matches!(client.get("a").await, Err(Error::Stopped)));
-        assert!(matches!(client.put("a", "2").await, Err(Error::Stopped)));
+        assert!(matches!(client.key("a").get().await, Err(Error::Stopped)));
+        assert!(matches!(client.key("a").put("2").await, Err(Error::Stopped)));
         assert!(matches!(client.backup().await, Err(Error::Stopped)));
         assert!(matches!(watcher.next().await, Err(Error::Stopped)));
         assert!(updates.next().await.is_err());

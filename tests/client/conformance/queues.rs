@@ -19,7 +19,7 @@ async fn is_held(client: &Client, lock: &Lock) -> bool {
 }
 
 async fn waiting(client: &Client, name: &str) -> usize {
-    client.list(format!("{name}/")).await.unwrap().kvs.len()
+    client.prefix(format!("{name}/")).list().await.unwrap().kvs.len()
 }
 
 /// Dropping a lock releases it, but does not release a lock that the same session takes afterwards.
@@ -69,7 +69,7 @@ pub async fn session_clones_exclude_each_other(store: &Store) {
         let lock = session.lock("l").await.unwrap();
         assert!(!inside.replace(true), "two tasks hold the lock");
         assert_eq!(order.replace(number + 1), number);
-        client.put("step", number.to_string()).await.unwrap();
+        client.key("step").put(number.to_string()).await.unwrap();
         assert!(is_held(client, &lock).await);
         inside.set(false);
         lock.unlock().await.unwrap();
@@ -111,10 +111,10 @@ pub async fn releasing_lost_lock_fails(store: &Store) {
     let client = &store.client;
     let session = client.session(60).await.unwrap();
     let lock = session.lock("l").await.unwrap();
-    client.delete(lock.key().clone()).await.unwrap();
+    client.key(lock.key().clone()).delete().await.unwrap();
     assert!(matches!(lock.unlock().await, Err(Error::SessionLost)));
     let lead = session.election("e").campaign("one").await.unwrap();
-    client.delete(lead.key().clone()).await.unwrap();
+    client.key(lead.key().clone()).delete().await.unwrap();
     assert!(matches!(lead.proclaim("one, still").await, Err(Error::SessionLost)));
     assert!(matches!(lead.resign().await, Err(Error::SessionLost)));
     session.lock("l").await.unwrap().unlock().await.unwrap();
@@ -157,14 +157,14 @@ pub async fn observer_is_cancel_safe(store: &Store) {
 /// A watcher that is not read uses only its own share of the connection's flow control.
 pub async fn unread_watcher_does_not_block_other_calls(store: &Store) {
     let client = &store.client;
-    let start = client.list("").await.unwrap().revision + 1;
+    let start = client.prefix("").list().await.unwrap().revision + 1;
     let mut unread = client.watch(watch("w/", start)).unwrap();
     unread.started().await.unwrap();
     let value = vec![7; 200 << 10];
     for number in 0..200 {
-        client.put(format!("w/{number:03}"), value.clone()).await.unwrap();
+        client.key(format!("w/{number:03}")).put(value.clone()).await.unwrap();
     }
-    assert_eq!(client.list("w/").await.unwrap().kvs.len(), 200);
+    assert_eq!(client.prefix("w/").list().await.unwrap().kvs.len(), 200);
     let mut seen = 0;
     while seen < 200 {
         let message = unread.next().await.unwrap().expect("the watch is still open");

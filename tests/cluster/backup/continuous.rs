@@ -194,7 +194,7 @@ async fn revision_is_restored_with_its_keys_versions_leases_and_users() {
         assert_eq!(client.revision(), revision + BUMP_REVISION as i64);
 
         client.lease_revoke(7).await.unwrap();
-        assert_eq!(client.get("leased").await.unwrap(), None);
+        assert_eq!(client.key("leased").get().await.unwrap(), None);
         server.shutdown().await.unwrap();
     }
     assert_eq!(site.restored_keys(None).await.unwrap(), final_keys);

@@ -58,7 +58,8 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
                 quorate::Client::remote(vec![trio[jumping[0]].url().parse::<quorate::Url>().unwrap()], Default::default()).unwrap();
             let mut backup = Vec::new();
             client.backup_to(&mut backup).await.unwrap();
-            let theirs = quorate::snapshot::Decoder::new(&backup[..], std::path::Path::new("a backup")).unwrap().header().created_unix_s;
+            let theirs =
+                quorate::internals::snapshot::Decoder::new(&backup[..], std::path::Path::new("a backup")).unwrap().header().created_unix_s;
             assert_eq!(((theirs as f64 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()) / 3600.0).round() as i32, hours);
             // Neither side knows whose clock is wrong, so both warn.
             if jumping.len() == 1 && hours != 0 {

@@ -46,7 +46,7 @@ async fn lease_expires_under_a_flood_of_grants() {
             tokio::task::yield_now().await;
         }
     }));
-    until("the lease's expiry", async || matches!(client.get("session").await, Ok(None))).await;
+    until("the lease's expiry", async || matches!(client.key("session").get().await, Ok(None))).await;
     assert!(!flood.is_finished());
     flood.abort();
     server.shutdown().await.unwrap();

@@ -18,7 +18,7 @@ use crate::field::{config, quorate};
 /// The ids of the cluster and the member at a URL, in hexadecimal.
 async fn ids(url: &str) -> [String; 2] {
     let client = Client::remote(vec![url.parse::<Url>().unwrap()], RemoteOptions::default()).unwrap();
-    let header = until_some("a write", async || client.put("a", "").await.ok()?.header).await;
+    let header = until_some("a write", async || client.key("a").put("").await.ok()?.header).await;
     [header.cluster_id, header.member_id].map(|id| format!("{id:x}"))
 }
 
@@ -152,7 +152,7 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
         let server = Server::start(config.clone()).await.unwrap();
         for url in urls {
             let options = if url.is_tls() { options.clone() } else { RemoteOptions::default() };
-            Client::remote(vec![url.clone()], options).unwrap().put("by", url.to_string()).await.unwrap();
+            Client::remote(vec![url.clone()], options).unwrap().key("by").put(url.to_string()).await.unwrap();
             if harness::optional_reference().is_some() {
                 let ca = url.is_tls().then(|| format!("--cacert={}", ca_file.display()));
                 let run = etcdctl(url).args(["get", "by"]).args(ca).output().unwrap();
@@ -172,7 +172,7 @@ async fn expired_certificate_is_logged_as_expired() {
     let options = pki.options().with_request_timeout(Duration::from_secs(1));
     let client = Client::remote(vec![member.tls_url().parse::<Url>().unwrap()], options).unwrap();
     until("the reason", async || {
-        assert!(client.put("a", "").await.is_err());
+        assert!(client.key("a").put("").await.is_err());
         member.log().contains("certificate has expired or is not yet valid")
     })
     .await;

@@ -34,7 +34,7 @@ async fn watch_from_old_revision_gets_history_then_live_events() {
     let write = |count| {
         let client = &client;
         stream::iter(0..count)
-            .for_each_concurrent(500, move |n: i64| async move { drop(client.put(format!("k/{}", n % 100), "v").await.unwrap()) })
+            .for_each_concurrent(500, move |n: i64| async move { drop(client.key(format!("k/{}", n % 100)).put("v").await.unwrap()) })
     };
     write(HISTORY - 1).await;
     // A hundred stalled watchers block neither puts nor another watcher.

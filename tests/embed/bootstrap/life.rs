@@ -11,7 +11,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use quorate::embed::bootstrap::paxos::{
+use quorate::internals::paxos::{
     ClusterView, Effect, JoinList, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role, Unbound,
 };
 

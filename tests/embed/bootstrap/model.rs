@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 
-use quorate::embed::bootstrap::paxos::{
+use quorate::internals::paxos::{
     ClusterView, Decision, Effect, JoinList, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Unbound,
     quorum,
 };

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use harness::setting;
-use quorate::embed::bootstrap::paxos::{
+use quorate::internals::paxos::{
     Effect, JoinList, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, Role, Unbound, quorum,
 };
 use rand::prelude::*;

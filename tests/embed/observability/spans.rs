@@ -109,7 +109,7 @@ async fn check_spans_of_global_subscriber() {
     let mut config = harness::in_process::single_member_config(dir.path());
     config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
     let server = quorate::Server::start(config).await.unwrap();
-    server.client().put("key", "value").instrument(tracing::info_span!(target: "host", "attach_volume")).await.unwrap();
+    server.client().key("key").put("value").instrument(tracing::info_span!(target: "host", "attach_volume")).await.unwrap();
     Clients::connect(&format!("http://{}", server.client_addrs()[0])).await.kv.put(put("key", "")).await.unwrap();
     server.shutdown().await.unwrap();
     let seen = seen.0.lock().unwrap().clone();

@@ -98,7 +98,8 @@ async fn suggested_action_frees_space() {
     }
     until_status(&at, &["low-space"], |status| status["writable"] == true && status["space"]["quotaBytes"] == 8 << 20).await;
     until_page(&at, "quota-nearly-used-up", "nearly used up").await;
-    until("the alarm", async || node.client().put("key", value.clone()).await.is_err() && !node.client().last_alarms().is_empty()).await;
+    until("the alarm", async || node.client().key("key").put(value.clone()).await.is_err() && !node.client().last_alarms().is_empty())
+        .await;
     let status = until_status(&at, &["no-space"], |status| status["writable"] == false).await;
     assert!(node.metrics().text().contains("\nquorate_alarm_nospace 1\n"));
     let revision = column(&status["problems"], "action")[0]

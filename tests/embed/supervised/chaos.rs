@@ -16,7 +16,7 @@ use harness::nodes::put;
 use harness::{Fleet, Image, eventually};
 use quorate::Client;
 use quorate::config::Url;
-use quorate::embed::config::CLIENT_PORT;
+use quorate::embed::CLIENT_PORT;
 use quorate::proto::etcdserverpb::RangeRequest;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -108,7 +108,7 @@ fn read_local_endpoint(certificates: PathBuf, reads: Weak<Mutex<EndpointReads>>)
 
 async fn write(client: Client, acknowledged: Arc<Mutex<Vec<u64>>>) {
     for number in 0.. {
-        if client.put(format!("chaos/{number}"), number.to_string()).await.is_ok() {
+        if client.key(format!("chaos/{number}")).put(number.to_string()).await.is_ok() {
             acknowledged.lock().unwrap().push(number);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -274,7 +274,7 @@ impl Run {
         eventually("full redundancy", RECOVERY_TIMEOUT, async || self.check_redundancy().await).await;
         self.assert_writes().await;
         let acknowledged = self.acknowledged.lock().unwrap().clone();
-        let stored = eventually("the keys are listed", RECOVERY_TIMEOUT, async || self.client.list("chaos/").await).await;
+        let stored = eventually("the keys are listed", RECOVERY_TIMEOUT, async || self.client.prefix("chaos/").list().await).await;
         let stored: BTreeSet<u64> = stored.kvs.iter().map(|kv| std::str::from_utf8(&kv.value).unwrap().parse().unwrap()).collect();
         let lost: Vec<&u64> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
         assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");

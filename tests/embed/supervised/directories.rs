@@ -8,7 +8,7 @@ use std::time::Duration;
 use harness::nodes::{get, put, stop_all};
 use harness::{eventually, until};
 use quorate::embed::{Node, Role};
-use quorate::storage::wal;
+use quorate::internals::storage::wal;
 
 use crate::supervised::loopback::{TIMEOUT, address, configs, supervise, until_servers};
 

@@ -60,7 +60,7 @@ async fn younger_cluster_yields_to_the_older() {
     fleet.heal();
     let is_fenced = |all: &[serde_json::Value]| all[0]["access"] == "read-only" && all[0]["warnings"][0]["id"] == "older-cluster";
     until_health(&fleet, &[0], "read-only", is_fenced).await;
-    let refused = observer.node.client().put("key", "refused").await.unwrap_err().to_string();
+    let refused = observer.node.client().key("key").put("refused").await.unwrap_err().to_string();
     assert!(refused.contains(&older), "{refused}");
     assert_eq!(until_writable(&fleet, &[1, 2]).await, older);
 

@@ -11,7 +11,7 @@ use harness::maintenance::{Observations, Workload};
 use harness::nodes::until_access;
 use harness::{Fleet, TlsClient, setting};
 use quorate::Client;
-use quorate::embed::config::CLIENT_PORT;
+use quorate::embed::CLIENT_PORT;
 use quorate::embed::{Access, EmbedConfig, Node, Role};
 use rand::prelude::*;
 use tokio::runtime::{Builder, Runtime};

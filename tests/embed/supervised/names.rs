@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use harness::bucket::{Fault, Store};
 use harness::{Dns, Fleet, binary, outcome, until};
-use quorate::embed::config::CLIENT_PORT;
+use quorate::embed::CLIENT_PORT;
 use rustix::process::Signal;
 
 use crate::supervised::fleet::{Observer, fleet, until_writable};
@@ -35,7 +35,7 @@ async fn restore_outlasts_slow_lookups_and_a_throttled_bucket() {
 
     let observer = Observer::join(&fleet);
     until("the log has its segments", async || {
-        let _ = observer.node.client().put("key", "").await;
+        let _ = observer.node.client().key("key").put("").await;
         store.objects().iter().filter(|name| name.ends_with(".log")).count() >= SEGMENTS
     })
     .await;

@@ -40,7 +40,7 @@ async fn servers_spread_over_zones() {
 async fn five_servers_replace_two_dead_ones() {
     let (_dir, mut configs) = configs(7, 5).await;
     for config in &mut configs {
-        (config.server_count, config.replace_after) = (Some(5), Some(Duration::from_secs(5)));
+        (config.servers, config.replace_after) = (quorate::embed::Servers::Five, Some(Duration::from_secs(5)));
     }
     let mut nodes = supervise(&configs[..5]).await;
     until_servers(&configs[0], &["n0", "n1", "n2", "n3", "n4"]).await;

@@ -49,7 +49,7 @@ fn read_as_operator(fleet: &Fleet, server: usize, dir: &Path) -> Result<bool, St
     let options = credentials(dir);
     fleet.as_operator(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let read = runtime.block_on(async { Client::remote(vec![url.parse().unwrap()], options)?.get("key").await });
+        let read = runtime.block_on(async { Client::remote(vec![url.parse().unwrap()], options)?.key("key").get().await });
         read.map(|found| found.is_some()).map_err(|err| err.to_string())
     })
 }
@@ -61,7 +61,14 @@ pub fn has_copy(fleet: &Fleet, node: usize, prefix: &str) -> bool {
 
 /// Waits until the store has a backup above this revision.
 pub async fn until_backed_up_after(store: &Path, revision: i64) {
-    let find = async || quorate::backup::list(store).unwrap().backups.into_iter().find(|backup| backup.revision > revision).ok_or("none");
+    let find = async || {
+        quorate::backup::Listing::read(&quorate::backup::BackupConfig::new(store))
+            .unwrap()
+            .backups
+            .into_iter()
+            .find(|backup| backup.revision > revision)
+            .ok_or("none")
+    };
     eventually("a backup of the new cluster", TIMEOUT, find).await;
 }
 

@@ -6,11 +6,12 @@ use harness::nodes::{get, put, stop_all, until_access, until_refused};
 use harness::ports::free_port;
 use harness::{eventually, until};
 use quorate::Error;
+use quorate::backup::BackupConfig;
 use quorate::backup::RestoreOptions;
 use quorate::client::WatchMessage;
+use quorate::embed::MembershipChange;
 use quorate::embed::admin::{Admin, NodeSummary};
-use quorate::embed::membership::MembershipChange;
-use quorate::embed::{Access, Backend, BackupConfig, EmbedConfig, Node, Role, restore_with};
+use quorate::embed::{Access, Backend, EmbedConfig, Node, Role, restore};
 use quorate::proto::etcdserverpb::WatchCreateRequest;
 
 use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_listed, until_role, until_servers};
@@ -51,7 +52,7 @@ async fn watches_and_sessions_survive_changes_of_role() {
         () = change => {}
     }
     put(nodes[0].client(), "counter", "last").await;
-    let last = nodes[0].client().get("counter").await.unwrap().unwrap();
+    let last = nodes[0].client().key("counter").get().await.unwrap().unwrap();
     for (mut watcher, session) in held {
         let mut versions = Vec::new();
         while versions.last() != Some(&last.version) {
@@ -133,7 +134,7 @@ async fn nodes_rejoin_a_restored_cluster_if_allowed() {
     let restore = |rejoin| {
         let mut options = RestoreOptions::new("");
         options.rejoin = rejoin;
-        restore_with(&backup.path, &configs[0], &options).unwrap().cluster
+        restore(&backup.path, &configs[0], &options).unwrap().cluster
     };
 
     restore(false);

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use harness::{Client, Fleet, binary, eventually, nodes, run, until_logged};
-use quorate::embed::{BackupConfig, Node};
+use quorate::backup::BackupConfig;
+use quorate::embed::Node;
 
 use crate::supervised::fleet::{Observer, fleet, until_health, until_settled, until_warned, until_writable, wait_until_redundant};
 use crate::supervised::loopback::{TIMEOUT, configs};

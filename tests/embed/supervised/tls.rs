@@ -25,7 +25,7 @@ fn operator(config: &EmbedConfig, dir: &Path) -> Client {
 }
 
 async fn write_credentials(config: &EmbedConfig, dir: &Path) -> String {
-    eventually("credentials", TIMEOUT, async || Admin::new(config)?.write_credentials(dir).await).await
+    eventually("credentials", TIMEOUT, async || Admin::new(config)?.issue_credentials(dir, &Default::default()).await).await
 }
 
 /// The errors of a handshake in which the server rejects the client's certificate, and in which the client does not know the server's CA.
@@ -36,7 +36,7 @@ const SERVER_REJECTED: &str = "invalid peer certificate: UnknownIssuer";
 async fn until_rejected(reason: &str, client: impl Fn() -> Client) {
     eventually(&format!("a read fails with {reason:?}"), harness::TIMEOUT, async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        match client().get("key").await {
+        match client().key("key").get().await {
             Err(err) if err.to_string().contains(reason) => Ok(()),
             Err(err) => Err(err.to_string()),
             Ok(_) => Err("it succeeded".to_owned()),
@@ -130,7 +130,7 @@ async fn credentials_have_a_name_a_lifetime_and_may_be_read_only() {
     let reader = operator(&configs[1], &files);
     assert_eq!(get(&reader, "key").await.as_deref(), Some("value"));
     reader.key("key").watch().unwrap().started().await.unwrap();
-    for refused in [reader.put("key", "").await.err(), reader.lease_grant(0, 60).await.err(), reader.lease_keep_alive(1).await.err()] {
+    for refused in [reader.key("key").put("").await.err(), reader.lease_grant(0, 60).await.err(), reader.lease_keep_alive(1).await.err()] {
         assert_eq!(refused.unwrap().kind(), ErrorKind::PermissionDenied);
     }
     let curl = |url: String| {

@@ -35,7 +35,8 @@ async fn stopped_member() -> Cluster {
     // This syncs the state.
     member.clients().await.maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let log = member.data_dir().join("member/wal");
-    until("the log is purged", async || quorate::storage::wal::dump(&log).is_ok_and(|(log, _)| log.state.purged.is_some())).await;
+    until("the log is purged", async || quorate::internals::storage::wal::dump(&log).is_ok_and(|(log, _)| log.state.purged.is_some()))
+        .await;
     member.stop().await;
     cluster
 }

@@ -11,7 +11,7 @@ use harness::pb::StatusRequest;
 use harness::pb::maintenance_client::MaintenanceClient;
 use harness::raw::http_get;
 use harness::{Kind, retry};
-use quorate::storage::wal;
+use quorate::internals::storage::wal;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use rustix::process::Signal;

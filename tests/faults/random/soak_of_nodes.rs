@@ -84,7 +84,7 @@ async fn overwrite_and_compact(client: &Client) -> Vec<f64> {
     let mut latencies = Vec::new();
     for key in 0..KEYS {
         let began = Instant::now();
-        insist_remotely("a put", || client.put(format!("key/{key}"), value.clone())).await;
+        insist_remotely("a put", || client.key(format!("key/{key}")).put(value.clone())).await;
         latencies.push(began.elapsed().as_secs_f64() * 1e3);
         tokio::time::sleep(WRITE_INTERVAL).await;
     }

@@ -22,7 +22,7 @@ async fn sample_without_descriptors_names_the_cause_and_resumes() {
         setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
         let mut written = 0;
         let refused = loop {
-            match client.put(format!("key/{written}"), vec![7; 200_000]).await {
+            match client.key(format!("key/{written}")).put(vec![7; 200_000]).await {
                 Ok(_) => written += 1,
                 // A busy machine may be too slow for a put.
                 Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {}
@@ -37,13 +37,13 @@ async fn sample_without_descriptors_names_the_cause_and_resumes() {
         assert!(refused.to_string().contains("Too many open files"), "{refused}");
         assert!(reason.as_ref().is_some_and(|reason| reason.contains("Too many open files")), "{reason:?}");
 
-        until("puts succeed again", async || client.put("large", vec![7; 200_000]).await.is_ok()).await;
+        until("puts succeed again", async || client.key("large").put(vec![7; 200_000]).await.is_ok()).await;
         until("the server is healthy", async || server.readiness().reason.is_none()).await;
         server.shutdown().await.unwrap();
 
         let server = Server::start(single_member_config(dir.path())).await.unwrap();
         for n in 0..written {
-            assert!(server.client().get(format!("key/{n}")).await.unwrap().is_some(), "key/{n} is lost");
+            assert!(server.client().key(format!("key/{n}")).get().await.unwrap().is_some(), "key/{n} is lost");
         }
         server.shutdown().await.unwrap();
     })

@@ -137,7 +137,7 @@ impl Trial {
     /// Writes a new key, and remembers it if the write is acknowledged.
     pub async fn put(&self, client: &Client, bytes: usize) -> quorate::Result<()> {
         let key = format!("key/{:06}", self.next_key.replace(self.next_key.get() + 1));
-        client.put(key.clone(), vec![7; bytes]).await?;
+        client.key(&key).put(vec![7; bytes]).await?;
         self.acknowledged.borrow_mut().push((key, bytes));
         Ok(())
     }

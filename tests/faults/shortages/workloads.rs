@@ -77,7 +77,7 @@ async fn fill_segment(trial: &Trial, client: &Client, member: &str) {
 
 /// Compacts, and rewrites each member's state. That also lets them purge their logs.
 async fn compact(clients: &[Client]) {
-    let revision = insist(async || clients[0].put("compacted", "").await).await.header.unwrap().revision;
+    let revision = insist(async || clients[0].key("compacted").put("").await).await.header.unwrap().revision;
     let request = || CompactionRequest { revision, physical: true };
     insist(async || repeated(clients[0].compact_with(request()).await.map(drop), ApplyError::Compacted)).await;
     join_all(clients.iter().map(|client| insist(async move || client.defragment().await))).await;

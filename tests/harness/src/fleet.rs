@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use quorate::embed::config::{CLIENT_PORT, PEER_PORT};
+use quorate::embed::{CLIENT_PORT, PEER_PORT};
 use serde_json::Value;
 use tempfile::TempDir;
 

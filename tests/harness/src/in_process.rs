@@ -77,7 +77,7 @@ pub async fn insist_remotely<T, F: Future<Output = quorate::Result<T>>>(operatio
 
 /// Writes a key, retries as [`insist`] does, and returns the revision.
 pub async fn put(client: &Client, key: &str, value: &str) -> i64 {
-    insist(&format!("a put of {key}"), || client.put(key.to_owned(), value.to_owned())).await.header.unwrap().revision
+    insist(&format!("a put of {key}"), || client.key(key).put(value.to_owned())).await.header.unwrap().revision
 }
 
 pub async fn stop_all(servers: Vec<Server>) {

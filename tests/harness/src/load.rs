@@ -69,7 +69,7 @@ impl Load {
         let acknowledged = self.stop().await;
         assert!(acknowledged.len() > 10, "{acknowledged:?}");
         for (key, value) in acknowledged {
-            assert_eq!(retry_if("a get", |_| true, || client.get(key.clone())).await.map(|kv| kv.value), value, "{key}");
+            assert_eq!(retry_if("a get", |_| true, || client.key(&key).get()).await.map(|kv| kv.value), value, "{key}");
         }
     }
 }

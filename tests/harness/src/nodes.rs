@@ -135,11 +135,11 @@ pub async fn until_refused(expected: &str, request: impl AsyncFn() -> Result<(),
 
 /// Writes a key, and retries until that succeeds.
 pub async fn put(client: &Client, key: &str, value: &str) {
-    retry_if(&format!("a put of {key}"), |_| true, || client.put(key.to_owned(), value.to_owned())).await;
+    retry_if(&format!("a put of {key}"), |_| true, || client.key(key).put(value.to_owned())).await;
 }
 
 /// Reads a key, and retries until that succeeds.
 pub async fn get(client: &Client, key: &str) -> Option<String> {
-    let found = retry_if(&format!("a get of {key}"), |_| true, || client.get(key.to_owned())).await;
+    let found = retry_if(&format!("a get of {key}"), |_| true, || client.key(key).get()).await;
     found.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }

@@ -15,7 +15,7 @@ const BLOCK: u16 = 100;
 /// Other tests bind other addresses, and outgoing connections use 127.0.0.1, so the ports remain free while a member restarts.
 pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
     // macOS has only one loopback address.
-    if quorate::system::IS_PORTABLE {
+    if quorate::internals::system::IS_PORTABLE {
         return (0..count).map(|_| (Ipv4Addr::LOCALHOST, free_port()).into()).collect();
     }
 

@@ -27,12 +27,12 @@ async fn write(run: Rc<Run>) {
         run.pause(0..400).await;
         let key = format!("{PREFIX}{}", run.number(0..KEYS));
         if run.one_in(10) {
-            run.cluster.at(run.any_member(), async move |client| client.delete(key).await).await;
+            run.cluster.at(run.any_member(), async move |client| client.key(key).delete().await).await;
             continue;
         }
 
         let bytes = if run.one_in(10) { 20_000 } else { run.number(0..10_000) };
-        let put = run.cluster.at(run.any_member(), async move |client| client.put(key, vec![b'v'; bytes as usize]).await);
+        let put = run.cluster.at(run.any_member(), async move |client| client.key(key).put(vec![b'v'; bytes as usize]).await);
         if let Some(Ok(response)) = put.await {
             run.revision.set(run.revision.get().max(response.header.expect("a header").revision));
         }

@@ -5,8 +5,8 @@ use std::path::Path;
 use quorate::backup::{self, BUMP_REVISION, RestoreOptions, Restored};
 use quorate::embed::admin::{self, Admin};
 use quorate::embed::{self, Role};
-use quorate::sim::Cluster;
-use quorate::standalone::admin::{self as standalone, ClusterAdmin};
+use quorate::internals::sim::Cluster;
+use quorate::internals::standalone::admin::{self as standalone, ClusterAdmin};
 
 use super::ledger::ClusterId;
 use super::site::{CORE, Mode, Site};
@@ -173,7 +173,7 @@ pub async fn restore(site: &Site, host: usize, source: &Path, to_revision: Optio
 
     let restoring = async {
         match site.mode {
-            Mode::Nodes => embed::restore_with(source, &site.node_config(host), &options).map(|node| node.server),
+            Mode::Nodes => embed::restore(source, &site.node_config(host), &options).map(|node| node.server),
             Mode::Auto => backup::restore(source, &options),
         }
     };

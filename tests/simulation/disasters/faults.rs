@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use quorate::sim::StoreFault;
+use quorate::internals::sim::StoreFault;
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::commands::Intent;

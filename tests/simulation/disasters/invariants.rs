@@ -215,7 +215,7 @@ pub fn saved_means_restorable(site: &Site, restores: bool) -> Result<(), String>
     }
 
     let chosen @ (cluster, revision) = site.pick(&saved);
-    let backups = backup::list(site.cluster.store_dir()).unwrap().backups;
+    let backups = backup::Listing::read(&backup::BackupConfig::new(site.cluster.store_dir())).unwrap().backups;
     let base = backups.iter().rfind(|base| base.cluster_id == Some(cluster) && base.revision <= revision);
     let base = base.ok_or_else(|| violation(chosen, "it has no base"))?;
     let mut options = RestoreOptions::new(site.cluster.dir().join("check"));

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use quorate::backup::{self, Listing};
-use quorate::sim::StoreFault;
+use quorate::internals::sim::StoreFault;
 use tokio::time::sleep;
 
 use super::commands::{self, Intent, Problem};

@@ -115,7 +115,7 @@ pub async fn restore_latest(site: &Site, host: usize) -> bool {
     let mut restored = restore(site, host, &store, None, Intent::Rejoin).await;
     let is_own = |backup: &BackupInfo| backup.cluster_id.is_none_or(|cluster| !site.ledger.borrow().bystanders.contains(&cluster));
     if restored.is_none()
-        && let Some(last) = backup::list(&store).unwrap().backups.into_iter().rfind(is_own)
+        && let Some(last) = backup::Listing::read(&backup::BackupConfig::new(&store)).unwrap().backups.into_iter().rfind(is_own)
     {
         restored = restore(site, host, &last.path, None, Intent::Rejoin).await;
         kept = &kept & &site.ledger.borrow().keys_of(last.cluster_id.unwrap_or(0));

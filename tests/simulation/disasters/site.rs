@@ -11,8 +11,8 @@ use std::vec;
 
 use quorate::backup::{self, BUMP_REVISION, BackupConfig};
 use quorate::embed::EmbedConfig;
+use quorate::internals::sim::{Cluster, End, Image, StoreFault};
 use quorate::proto::etcdserverpb::RangeRequest;
-use quorate::sim::{Cluster, End, Image, StoreFault};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::spawn_local;
@@ -456,7 +456,7 @@ impl Site {
 
     /// The revisions to which the store has a backup and an unbroken log.
     pub fn stored(&self) -> Holdings {
-        let listing = backup::list(self.cluster.store_dir()).unwrap();
+        let listing = backup::Listing::read(&backup::BackupConfig::new(self.cluster.store_dir())).unwrap();
         let mut stored = Holdings::default();
         for backup in &listing.backups {
             stored.add(backup.cluster_id.unwrap_or(0), backup.revision);
@@ -480,7 +480,7 @@ impl Site {
         let key = format!("{}{}", if is_bystander { BYSTANDER_KEYS } else { "key/" }, self.next_serial());
         let sent = self.cluster.now();
         let written = key.clone();
-        let put = self.cluster.at(host, async move |client| client.put(written, "").await);
+        let put = self.cluster.at(host, async move |client| client.key(written).put("").await);
         let response = match timeout(REQUEST_TIMEOUT, put).await {
             Ok(Some(outcome)) if is_bystander => return outcome.is_ok(),
             Ok(Some(Ok(response))) => response,

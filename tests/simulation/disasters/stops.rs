@@ -245,7 +245,7 @@ fn a_stopped_side_is_silent(site: &Site, ServerView { cluster, member, .. }: &Se
 
 /// Describes the backups, the logs and the heartbeats of a cluster.
 fn objects_of(site: &Site, cluster: ClusterId) -> BTreeSet<String> {
-    let listing = backup::list(site.cluster.store_dir()).unwrap();
+    let listing = backup::Listing::read(&backup::BackupConfig::new(site.cluster.store_dir())).unwrap();
     let backups = listing.backups.into_iter().filter(|backup| backup.cluster_id == Some(cluster)).map(|backup| backup.name);
     let logs = listing.logs.into_iter().filter(|log| log.cluster_id == cluster).flat_map(|log| {
         let heartbeat = fs::read_to_string(log.path.join("heartbeat")).unwrap_or_default();

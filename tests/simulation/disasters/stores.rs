@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate::backup::{self, BackupConfig, Listing};
-use quorate::sim::Fault;
+use quorate::internals::sim::Fault;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 

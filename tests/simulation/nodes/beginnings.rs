@@ -1,6 +1,6 @@
 //! The ways in which a fleet gets its cluster.
 
-use quorate::sim::Image;
+use quorate::internals::sim::Image;
 use rand::prelude::*;
 
 use super::faults::{cut, roll_back};

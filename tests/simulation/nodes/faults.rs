@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate::sim::{End, HostNetwork, Image, NetworkConditions};
+use quorate::internals::sim::{End, HostNetwork, Image, NetworkConditions};
 use rand::prelude::*;
 
 use super::fleet::{Fleet, RECOVERY_TIMEOUT, Violation};
@@ -199,7 +199,7 @@ async fn lose_leader_during_succession(fleet: &mut Fleet) -> Result<(), Violatio
 
 async fn put_ballast(fleet: &Fleet, host: usize) {
     for number in 0..20 {
-        fleet.cluster.at(host, |client| async move { client.put(format!("ballast/{number}"), vec![0; 10_000]).await }).await;
+        fleet.cluster.at(host, |client| async move { client.key(format!("ballast/{number}")).put(vec![0; 10_000]).await }).await;
     }
 }
 

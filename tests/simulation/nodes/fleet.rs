@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::embed::{EmbedConfig, Role};
-use quorate::sim::{Cluster, End, Image, POOL};
+use quorate::embed::{EmbedConfig, Role, Servers};
+use quorate::internals::sim::{Cluster, End, Image, POOL};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::spawn_local;
@@ -93,7 +93,8 @@ impl Fleet {
     pub fn new(cluster: Arc<Cluster>, seed: u64) -> Fleet {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut config = EmbedConfig::default().with_join([POOL]);
-        config.server_count = [1, 1, 3, 3, 3, 5].choose(&mut rng).copied();
+        config.servers =
+            *[Servers::One, Servers::One, Servers::Three, Servers::Three, Servers::Three, Servers::Five].choose(&mut rng).unwrap();
         config.replace_after = rng.random_ratio(3, 4).then_some(REPLACE_AFTER);
         config.promote_timeout = 3 * REPLACE_AFTER;
         config.server.snapshot_catchup_entries = *[20, 5000].choose(&mut rng).unwrap();
@@ -338,7 +339,7 @@ impl Fleet {
     pub async fn check_history(&self) -> Result<(), Violation> {
         for host in self.servers().into_iter().map(|machine| self.machines[machine].host) {
             let count = self.acknowledged.borrow().len();
-            let listed = self.cluster.at(host, |client| async move { client.list("key/").await }).await;
+            let listed = self.cluster.at(host, |client| async move { client.prefix("key/").list().await }).await;
             let Some(Ok(listed)) = listed else { return Err(format!("convergence: node {host} serves no reads")) };
             let stored: BTreeMap<&[u8], i64> = listed.kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision)).collect();
             let acknowledged = self.acknowledged.borrow();
@@ -380,7 +381,7 @@ async fn write(cluster: Arc<Cluster>, acknowledged: Rc<RefCell<Vec<Write>>>, mut
             let key = format!("key/{number}");
             let sent = cluster.now();
             let request = key.clone();
-            let put = cluster.at(host, |client| async move { client.put(request, "value").await });
+            let put = cluster.at(host, |client| async move { client.key(request).put("value").await });
             if let Ok(Some(Ok(response))) = timeout(WRITE_TIMEOUT, put).await {
                 let revision = response.header.map_or(0, |header| header.revision);
                 acknowledged.borrow_mut().push(Write { key, sent, revision });

@@ -10,7 +10,7 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider};
 use quorate::Error;
-use quorate::cli::TracingConfig;
+use quorate::internals::cli::TracingConfig;
 use tokio::runtime::{Builder, Runtime};
 use tracing::{Level, Subscriber};
 use tracing_subscriber::Layer;

@@ -15,7 +15,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate::Error;
-use quorate::metrics::DroppedLogLines;
+use quorate::internals::DroppedLogLines;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
 /// The limits of the queue. Further lines are dropped; an empty queue accepts a line of any size.

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, NaiveDateTime, Utc};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use quorate::cli::LogRotation;
+use quorate::internals::cli::LogRotation;
 
 /// Timestamp format in the names of old files. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
@@ -220,8 +220,7 @@ mod tests {
     fn rotation_recreates_a_missing_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("q.log");
-        let mut rotation = LogRotation::default();
-        rotation.max_bytes = 10;
+        let rotation = LogRotation { max_bytes: 10, ..LogRotation::default() };
         let mut file = RotatingFile::open(&path, &rotation, SystemTime::now).unwrap();
         file.write_all(b"first\n").unwrap();
         fs::remove_file(&path).unwrap();
@@ -233,8 +232,7 @@ mod tests {
     fn next_line_repeats_a_failed_creation() {
         let dir = tempfile::tempdir().unwrap();
         let logs = dir.path().join("logs");
-        let mut rotation = LogRotation::default();
-        rotation.max_bytes = 20;
+        let rotation = LogRotation { max_bytes: 20, ..LogRotation::default() };
         let mut file = RotatingFile::open(&logs.join("q.log"), &rotation, SystemTime::now).unwrap();
         file.write_all(b"a line of 19 bytes\n").unwrap();
         fs::remove_dir_all(&logs).unwrap();

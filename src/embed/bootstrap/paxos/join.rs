@@ -167,7 +167,6 @@ impl PaxosNode {
     }
 
     /// Handles the announcement of a cluster by one of its nodes.
-    #[doc(hidden)]
     pub fn announced(&mut self, known: ClusterView) -> Vec<Effect> {
         let cluster = known.decision.cluster;
         let NodeState::Unbound(unbound) = &self.state else { return Vec::new() };

@@ -52,13 +52,11 @@ impl BootstrapPolicy {
 impl PaxosNode {
     /// Keeps the node from proposing, promising and accepting for a number of ticks, so that an existing cluster has time to announce
     /// itself.
-    #[doc(hidden)]
     pub fn listen_for(&mut self, ticks: u64) {
         self.policy.listens_until = self.now.saturating_add(ticks);
     }
 
     /// Forbids bootstrapping, so that the node can only join a cluster. If `only` is set, the node may join only that cluster.
-    #[doc(hidden)]
     pub fn forbid_bootstrap(&mut self, only: Option<u128>) {
         self.policy.is_forbidden = true;
         self.policy.only = only;

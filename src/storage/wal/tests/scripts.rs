@@ -196,7 +196,7 @@ impl Runner {
             let bytes = self.disk.content(&name);
             let mut start = None;
             let mut end = 0;
-            let mut visit = |scanned: ScannedRecord<'_>| {
+            let mut visit = |scanned: frame::ScannedRecord<'_>| {
                 if scanned.frame == frame {
                     start.get_or_insert(scanned.offset as usize - frame::FRAME_HEADER_LEN);
                     end = (scanned.offset + u64::from(scanned.len)) as usize;

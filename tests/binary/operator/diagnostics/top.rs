@@ -41,7 +41,7 @@ async fn puts_a_client_that_lists_in_a_loop_first() {
     add_users(&host, &users).await;
     let [lister, writer, watcher] = users.map(|user| client_of(&url, user));
     for number in 0..20 {
-        host.put(format!("/app/pods/{number}"), vec![0; 1000]).await.unwrap();
+        host.key(format!("/app/pods/{number}")).put(vec![0; 1000]).await.unwrap();
     }
     let lease = writer.lease_grant(0, 3600).await.unwrap().id;
     let watches = [watcher.prefix("/app/jobs/"), watcher.prefix("/app/idle/"), host.prefix("/app/idle/")];
@@ -52,10 +52,10 @@ async fn puts_a_client_that_lists_in_a_loop_first() {
 
     let round = async || {
         lister.range(RangeRequest::prefix("/app/pods/")).await.unwrap();
-        writer.put("/app/jobs/1", "confidential").await.unwrap();
+        writer.key("/app/jobs/1").put("confidential").await.unwrap();
         writer.lease_keep_alive(lease).await.unwrap();
         watches[0].next().await.unwrap();
-        host.put(&b"/own\xff/state"[..], "confidential").await.unwrap();
+        host.key(&b"/own\xff/state"[..]).put("confidential").await.unwrap();
     };
     let top = sample_during(&url, "root", round, |top| top["total"]["events"].as_u64() >= Some(3)).await;
 
@@ -84,9 +84,9 @@ async fn shows_deletions_replays_and_whole_prefixes() {
     let client = client_of(&member.url(), "");
     let long = "k".repeat(200);
     let round = async || {
-        client.put(long.clone(), "").await.unwrap();
-        let revision = client.put("session:1", "").await.unwrap().header.unwrap().revision;
-        client.put("session:2", "").await.unwrap();
+        client.key(&long).put("").await.unwrap();
+        let revision = client.key("session:1").put("").await.unwrap().header.unwrap().revision;
+        client.key("session:2").put("").await.unwrap();
         let _ = client.txn(TxnRequest::new().then(DeleteRangeRequest::prefix("session:"))).await.unwrap();
         let mut replay = client.watch(WatchCreateRequest { start_revision: revision, ..WatchCreateRequest::prefix("session:") }).unwrap();
         replay.next().await.unwrap();

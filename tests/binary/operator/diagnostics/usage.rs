@@ -46,13 +46,13 @@ impl Model {
 
         let mut record = KeyValue { key: key.clone().into(), ..KeyValue::default() };
         if live.is_some() && random.random_bool(0.3) {
-            assert!(client.delete(key).await.unwrap());
+            assert!(client.key(key).delete().await.unwrap());
             self.revision += 1;
         } else {
             // Some records are too large for a block.
             let size_max = if random.random_bool(0.1) { 200_000 } else { 300 };
             record.value = vec![b'v'; random.random_range(0..size_max)].into();
-            self.revision = client.put(key, record.value.clone()).await.unwrap().header.unwrap().revision;
+            self.revision = client.key(key).put(record.value.clone()).await.unwrap().header.unwrap().revision;
             record.mod_revision = self.revision;
             (record.create_revision, record.version) = live.map_or((self.revision, 1), |live| (live.create_revision, live.version + 1));
         }
@@ -171,12 +171,12 @@ async fn finds_the_largest_of_more_prefixes_than_it_tracks() {
     let client = client_of(&member.url(), "");
 
     // This prefix is at first the smallest, so its row is evicted before it grows.
-    client.put("z/0", "").await.unwrap();
+    client.key("z/0").put("").await.unwrap();
     for txn in 0..TXNS {
         let puts = (0..KEYS).map(|key| PutRequest::new(format!("{txn}-{key}/key"), "value").into());
         let _ = client.txn(harness::build::txn(puts)).await.unwrap();
     }
-    client.put("z/1", vec![0; 1000]).await.unwrap();
+    client.key("z/1").put(vec![0; 1000]).await.unwrap();
 
     let all = report(&member.url(), "", "usage");
     assert_ne!(all["overlookedBytesMax"], 0);
@@ -190,13 +190,13 @@ async fn names_the_key_that_was_rewritten_until_nospace() {
     let member = single_member(&["--quota-backend-bytes=4194304", "--bcrypt-cost=4"]).await;
     add_users(&client_of(&member.url(), ""), &[]).await;
     let client = client_of(&member.url(), "root");
-    client.put("/images/large", vec![0; 500_000]).await.unwrap();
+    client.key("/images/large").put(vec![0; 500_000]).await.unwrap();
 
     let round = async |number: usize| {
-        client.put("/jobs/state", vec![0; 100_000]).await?;
-        client.put(format!("/nodes/{number}"), "up").await?;
-        client.put("/heartbeat", "tick").await?;
-        client.put("/heartbeat", "tock").await
+        client.key("/jobs/state").put(vec![0; 100_000]).await?;
+        client.key(format!("/nodes/{number}")).put("up").await?;
+        client.key("/heartbeat").put("tick").await?;
+        client.key("/heartbeat").put("tock").await
     };
     for number in 0.. {
         if let Err(error) = round(number).await {

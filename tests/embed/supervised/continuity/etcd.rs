@@ -54,7 +54,7 @@ fn client_url(fleet: &Fleet, member: usize) -> String {
 
 fn peer_url(fleet: &Fleet, member: usize) -> String {
     // `Fleet::cut_peer_traffic` blocks this port.
-    format!("http://{}:{}", fleet.address(member), quorate::embed::config::PEER_PORT)
+    format!("http://{}:{}", fleet.address(member), quorate::embed::PEER_PORT)
 }
 
 /// The flags that a restore shares with the start, so that the cluster keeps its id.
@@ -188,7 +188,7 @@ impl Etcd {
             tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
                 let client = Client::remote(url, options).unwrap();
                 for _ in 0..20 {
-                    try_join_all((0..50).map(|_| client.put("filler", ""))).await.unwrap();
+                    try_join_all((0..50).map(|_| client.key("filler").put(""))).await.unwrap();
                 }
             });
         });

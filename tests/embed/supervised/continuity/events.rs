@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use harness::{TlsClient, binary, eventually, run, until, until_some};
-use quorate::embed::config::CLIENT_PORT;
+use quorate::embed::CLIENT_PORT;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::sleep;

@@ -171,12 +171,12 @@ impl Host {
         let client = self.client();
         let calls = async {
             [
-                ("put", client.put("ended", "").await.err()),
-                ("get", client.get("ended").await.err()),
-                ("update", client.update("ended", |_| None).await.err()),
+                ("put", client.key("ended").put("").await.err()),
+                ("get", client.key("ended").get().await.err()),
+                ("update", client.key("ended").update(|_| None).await.err()),
                 ("session", client.session(self.ttl).await.err()),
                 ("watch", client.prefix(MIRRORED).watch().unwrap().next().await.err()),
-                ("list_then_watch", client.list_then_watch(MIRRORED).next().await.err()),
+                ("list_then_watch", client.prefix(MIRRORED).list_then_watch().next().await.err()),
                 ("candidacy", client.candidacy("ended", "", self.ttl).elected().await.err()),
             ]
         };
@@ -196,7 +196,7 @@ impl Host {
         let mut since = SystemTime::now();
         loop {
             let began = SystemTime::now();
-            let outcome = self.client().update(format!("counters/{}", self.id), |old| Some((parse(old) + 1).to_string().into())).await;
+            let outcome = self.client().key(format!("counters/{}", self.id)).update(|old| Some((parse(old) + 1).to_string().into())).await;
             unknown += u64::from(outcome.as_ref().is_err_and(|err| !err.kind().nothing_was_done()));
             let Some(committed) = self.checked("update", outcome).await else { continue };
 
@@ -225,7 +225,7 @@ impl Host {
             let step = self.step();
             self.registration.set_value(step.to_string());
 
-            let put = self.client().put(self.heartbeat_key(), heartbeat.to_string()).await;
+            let put = self.client().key(self.heartbeat_key()).put(heartbeat.to_string()).await;
             if put.as_ref().is_err_and(|err| err.kind().nothing_was_done()) {
                 lock(&self.state).refused_heartbeats.insert(heartbeat);
             }

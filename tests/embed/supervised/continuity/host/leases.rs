@@ -155,7 +155,7 @@ impl Host {
     /// Compares the keys of the host's leases with its handles. Returns the creation time of the oldest session.
     pub(super) async fn inspect_leases(&self, step: u64) -> Result<SystemTime, String> {
         let session = |ttl| lock(&self.state).sessions.get(&ttl).cloned().filter(|(session, _)| !session.is_lost()).ok_or("no session");
-        let list = async |prefix: String| self.checked("list", self.client().list(prefix).await).await.ok_or("failed to list");
+        let list = async |prefix: String| self.checked("list", self.client().prefix(prefix).list().await).await.ok_or("failed to list");
         let (short, short_created) = session(self.ttl)?;
         let (long, long_created) = session(LONG_TTL)?;
 

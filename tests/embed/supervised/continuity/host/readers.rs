@@ -41,7 +41,7 @@ impl Host {
     /// Creates a mirror right after a linearizable read. Without a quorum, a server's new mirror is readable but cannot be confirmed.
     async fn create_mirror(&self) -> Mirror {
         loop {
-            let create = async { self.client().get(MIRRORED).await.and(self.client().mirror(MIRRORED).await) };
+            let create = async { self.client().key(MIRRORED).get().await.and(self.client().mirror(MIRRORED).await) };
             let Some(mirror) = self.checked("mirror", create.await).await else { continue };
             if let Err(err) = mirror.get(MIRRORED).and_then(|read| read.no_older_than(MIRROR_AGE_MAX)) {
                 self.violation(format!("a new mirror: {err}"));
@@ -99,7 +99,7 @@ impl Host {
     }
 
     async fn keep_cache(&self) {
-        let mut updates = self.client().list_then_watch(MIRRORED);
+        let mut updates = self.client().prefix(MIRRORED).list_then_watch();
         loop {
             let update = self.checked("list_then_watch", updates.next().await).await;
             let mut state = lock(&self.state);
@@ -160,7 +160,7 @@ impl Host {
     /// Checks that all readers show a heartbeat, and the other keys of that time, after a pause.
     pub(super) async fn inspect_readers(&self, heartbeat: u64) -> Result<(), String> {
         let list = async || {
-            let listing = self.checked("list", self.client().list(MIRRORED).await).await.ok_or("failed to list")?;
+            let listing = self.checked("list", self.client().prefix(MIRRORED).list().await).await.ok_or("failed to list")?;
             Ok::<BTreeMap<_, _>, String>(listing.kvs.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect())
         };
         let before = list().await?;

@@ -85,16 +85,16 @@ impl Host {
 
     async fn compact_after_listing(&self) -> Result<()> {
         let client = self.client();
-        let puts = stream::iter(0..JOBS).map(|job| client.put(format!("jobs/{job}"), ""));
+        let puts = stream::iter(0..JOBS).map(|job| client.key(format!("jobs/{job}")).put(""));
         puts.buffer_unordered(32).try_for_each(async |_| Ok(())).await?;
         client.prefix("jobs/").delete().await?;
-        let revision = self.admin.put("after the jobs", "").await?.header.unwrap().revision;
+        let revision = self.admin.key("after the jobs").put("").await?.header.unwrap().revision;
 
-        let mut jobs = client.list_then_watch("jobs/");
+        let mut jobs = client.prefix("jobs/").list_then_watch();
         jobs.next().await?;
         sleep(COMPACTION_DELAY).await;
         self.admin.compact(revision).await?;
-        client.put("jobs/last", "").await?;
+        client.key("jobs/last").put("").await?;
         jobs.next().await.map(drop)
     }
 
