@@ -195,7 +195,7 @@ impl Server {
     /// host may change its working directory later.
     ///
     /// # Errors
-    /// `Config`; `Locked`, `Format` or `Corrupt` for the data directory; `Io` for the disk and the listeners. After an error
+    /// `Config`; `Locked`, `Format`, `Corrupt` or `DataMissing` for the data directory; `Io` for the disk and the listeners. After an error
     /// nothing is left running or open.
     pub async fn start(mut config: Config) -> Result<Server> {
         // `launch` validates too. Doing it before the paths are resolved lets an error quote them as they were given.

@@ -3,9 +3,9 @@
 //! Once authentication is enabled, most of these calls need the role `root`. Any user may call `leader` and `is_auth_enabled`, and read its
 //! own roles and their permissions.
 //!
-//! Besides etcd's errors for each call, a change can fail like [`Key::put`](super::Key::put), and a query like [`Key::get`](super::Key::get). For example, an embedded
-//! node's client fails at once while the store cannot serve the call. To change the set of servers in the [embedded mode](crate::embed),
-//! use a [`Node`](crate::embed::Node) instead of the membership calls.
+//! Besides etcd's errors for each call, a change can fail like [`Key::put`](super::Key::put), and a query like
+//! [`Key::get`](super::Key::get). For example, an embedded node's client fails at once while the store cannot serve the call. To change the
+//! set of servers in the [embedded mode](crate::embed), use a [`Node`](crate::embed::Node) instead of the membership calls.
 
 use super::{Client, Secret};
 use crate::config::Url;

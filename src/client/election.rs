@@ -178,8 +178,8 @@ impl Observer {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// As [`Key::get`](super::Key::get) and [`Watcher::next`]. After an error, the next call pauses for up to a second and continues; values that were
-    /// replaced meanwhile may be skipped.
+    /// As [`Key::get`](super::Key::get) and [`Watcher::next`]. After an error, the next call pauses for up to a second and continues;
+    /// values that were replaced meanwhile may be skipped.
     pub async fn next(&mut self) -> Result<KeyValue> {
         self.0.next().await?.ok_or(Error::Stopped)
     }

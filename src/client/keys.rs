@@ -123,8 +123,8 @@ impl Key<'_> {
         self.client.swap(Compare::mod_revision_is(self.key, mod_revision), delete.into()).await
     }
 
-    /// Replaces a key's value with the result of `change`, in a [transaction](Client::transact), and returns the new value. `None` stands for
-    /// a missing key, so `change` can also create and delete it. The key keeps its lease. An unchanged value is not written.
+    /// Replaces a key's value with the result of `change`, in a [transaction](Client::transact), and returns the new value. `None` stands
+    /// for a missing key, so `change` can also create and delete it. The key keeps its lease. An unchanged value is not written.
     ///
     /// # Errors
     /// As [`Client::transact`].

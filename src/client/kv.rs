@@ -89,8 +89,8 @@ impl Client {
     /// Executes one of two lists of operations, depending on comparisons, as one atomic transaction.
     ///
     /// # Errors
-    /// As [`Key::put`](super::Key::put). After an error that leaves the outcome open, including `NoSpace` from an etcd server, either all or none of
-    /// the operations were executed. After any other error, no operation was executed.
+    /// As [`Key::put`](super::Key::put). After an error that leaves the outcome open, including `NoSpace` from an etcd server, either all
+    /// or none of the operations were executed. After any other error, no operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
         let is_read_only = crate::state::mvcc::txn::is_read_only(&request);
@@ -116,7 +116,8 @@ impl Client {
     /// Removes the history before a revision, that is, every version of a key that was no longer current at that revision.
     ///
     /// # Errors
-    /// As [`Key::put`](super::Key::put); `Compacted` for a revision that was compacted before, `FutureRevision` for one that does not exist yet.
+    /// As [`Key::put`](super::Key::put); `Compacted` for a revision that was compacted before, `FutureRevision` for one that does not exist
+    /// yet.
     pub async fn compact(&self, revision: i64) -> Result<CompactionResponse> {
         self.compact_with(CompactionRequest { revision, physical: false }).await
     }

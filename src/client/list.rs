@@ -148,8 +148,8 @@ impl Client {
         Ok(Listing { revision: pages.revision(), kvs })
     }
 
-    /// As [`Prefix::list_then_watch`](super::Prefix::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
-    /// request's `start_revision` is ignored.
+    /// As [`Prefix::list_then_watch`](super::Prefix::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress
+    /// notifications. The request's `start_revision` is ignored.
     pub fn list_then_watch_with(&self, request: WatchCreateRequest) -> ListWatch {
         ListWatch(Streamed::new(self.backend.timers().clone(), ListWatchState::new(self, request)))
     }
@@ -179,7 +179,8 @@ pub enum ListUpdate {
 
 /// Keys and their changes: first a [snapshot](ListUpdate::Snapshot), then all later events. If the watch needs history that was compacted,
 /// or the store was restored from a backup, there is another snapshot, and the watch continues from there. Created by
-/// [`Prefix::list_then_watch`](super::Prefix::list_then_watch). It is also a [`Stream`](futures_util::Stream), which ends only after [`Error::Stopped`].
+/// [`Prefix::list_then_watch`](super::Prefix::list_then_watch). It is also a [`Stream`](futures_util::Stream), which ends only after
+/// [`Error::Stopped`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -177,9 +177,9 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         self.source.update_with(self.key(name).into(), |old| Ok((Some(old.map_or(&new, |kv| &kv.value).clone()), old.is_none()))).await
     }
 
-    /// As [`Key::update`](super::Key::update). If `change` returns an equal value, nothing is written, so fields that `T` does not know are kept. Otherwise
-    /// they are lost, unless `T` collects them with `#[serde(flatten)]`. Values are compared as JSON; the order of a `HashMap` or a
-    /// `HashSet` does not count.
+    /// As [`Key::update`](super::Key::update). If `change` returns an equal value, nothing is written, so fields that `T` does not know are
+    /// kept. Otherwise they are lost, unless `T` collects them with `#[serde(flatten)]`. Values are compared as JSON; the order of a
+    /// `HashMap` or a `HashSet` does not count.
     pub async fn update(&self, name: &str, mut change: impl FnMut(Option<T>) -> Option<T>) -> Result<Committed<Option<T>>> {
         let change = |old: Option<&KeyValue>| {
             let value = old.map(|kv| self.decode(kv)).transpose()?.map(|record| record.value);

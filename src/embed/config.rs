@@ -216,7 +216,8 @@ pub struct EmbedConfig {
     /// A function that runs at the start of each thread of the node and of its server. If [`server`](Self::server) has a hook too, that
     /// hook takes precedence for the server's threads. If this field is `None`, the hook in `server` applies to all threads.
     pub thread_hook: Option<crate::config::ThreadHook>,
-    /// The name of each setting that keeps the whitespace or quotes around its value, because data depends on them, with the warning to log.
+    /// The name of each setting that keeps the whitespace or quotes around its value, because data depends on them, with the warning to
+    /// log.
     pub(crate) misread: Vec<(&'static str, String)>,
     /// A warning for each unknown `KV_*` variable, and for each variable that asks for encryption, backups or a login but has no effect.
     pub(crate) unknown: Vec<String>,

@@ -82,8 +82,8 @@ impl Node {
     /// working through these changes. [`stopped`](Self::stopped) reports the few failures that need an operator.
     ///
     /// # Errors
-    /// `Config`; `Removed` for a node that an operator has removed; `Locked`, `Format` or `Corrupt` for the data directory; `Io`. After an
-    /// error nothing is left running or open.
+    /// `Config`; `Removed` for a node that an operator has removed; `Locked`, `Format`, `Corrupt` or `DataMissing` for the data directory;
+    /// `Io`. After an error nothing is left running or open.
     pub async fn supervise(config: EmbedConfig) -> Result<Node> {
         let is_supervised = true;
         Node::start_boxed(config, is_supervised).await
@@ -101,7 +101,7 @@ impl Node {
     /// - `Founding` if no cluster was found in time. The error names the missing nodes. The call can be retried.
     /// - `Unavailable` if no other server has sent its state. The call can be retried.
     /// - `Removed` if an operator has removed the node.
-    /// - `Locked`, `Format` or `Corrupt` for the data directory.
+    /// - `Locked`, `Format`, `Corrupt` or `DataMissing` for the data directory.
     /// - `Config` or `Io`.
     pub async fn start(config: EmbedConfig) -> Result<Node> {
         let is_supervised = false;

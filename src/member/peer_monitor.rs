@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::context::MemberContext;
 use crate::error::Error;
-use crate::net::peer::unary::members_at;
+use crate::net::peer::unary::{Purpose, members_at};
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 
@@ -133,7 +133,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
 /// Whether the member at this URL confirms this member's removal: it belongs to this cluster, has read its member list linearizably
 /// (`newest`), and does not list this member. False if it does not answer.
 async fn is_removed_at(ctx: &MemberContext, url: &str) -> bool {
-    let answer = members_at(url, ctx.network.transport.connector())
+    let answer = members_at(url, ctx.network.transport.connector(), Purpose::Evidence)
         .await
         .ok()
         .filter(|answer| answer.newest && answer.cluster_id == ctx.identity.cluster_id);

@@ -68,6 +68,8 @@ pub(crate) struct Peers {
     pub has_leader: bool,
     /// For a staged cluster or a rollback: the evidence that the cluster which it replaces still runs.
     pub running_predecessor: Option<String>,
+    /// For a restored cluster that has never served: the refusal of a peer whose release is too old. It may run the predecessor.
+    pub too_old: Option<String>,
 }
 
 /// The verdict on the whole log of a stopped server. For a staged cluster, the verdict is about the server being replaced. `Stays` means
@@ -175,6 +177,10 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
              the other members too"
         );
         return Step::Wait(ROLLBACK_POLL, reason);
+    }
+
+    if let Some(refusal) = peers.too_old.as_ref().filter(|_| !peers.has_leader) {
+        return Step::Wait(ROLLBACK_POLL, format!("the cluster was restored, but the former one may still run: {refusal}"));
     }
 
     // The first arm that matches gives the reason: damage takes precedence over the predecessor, and the predecessor over `Moved`.

@@ -27,7 +27,7 @@ use tonic::Status;
 use crate::config::{Config, Url};
 use crate::error::{Error, Missing, Result};
 use crate::net::channel::ChannelConnector;
-use crate::net::peer::unary;
+use crate::net::peer::unary::{self, Purpose};
 use crate::proto::peer::{ListedMember, MembersResponse};
 use crate::storage::dir::Identity;
 use crate::util::member_ids;
@@ -147,9 +147,10 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
 pub(super) fn members_at_each(
     urls: impl IntoIterator<Item = String>,
     connector: &ChannelConnector,
+    purpose: Purpose,
 ) -> FuturesOrdered<impl Future<Output = (String, Result<MembersResponse, Status>)>> {
     let ask = |url: String| async move {
-        let answer = unary::members_at(&url, connector).await;
+        let answer = unary::members_at(&url, connector, purpose).await;
         (url, answer)
     };
     urls.into_iter().map(ask).collect()
@@ -158,8 +159,8 @@ pub(super) fn members_at_each(
 /// The identity of a member that joins an existing cluster. The cluster must already have added the member.
 ///
 /// # Errors
-/// `Config` if no member that knows a leader responds, this member has run before, or the cluster's members do not match `initial-cluster`;
-/// the text says which. `Stopped` if startup was cancelled.
+/// `Config` if no member that knows a leader responds, or the cluster's members do not match `initial-cluster`.
+/// `DataMissing` if this member has run before. `Stopped` if startup was cancelled.
 pub(super) async fn join_cluster(config: &Config, connector: &ChannelConnector, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Identity> {
     // A running cluster without a leader is about to elect one.
     let timeout = Duration::from_millis(config.election_timeout_ms) * JOIN_ELECTIONS;
@@ -180,8 +181,8 @@ pub(super) async fn join_cluster(config: &Config, connector: &ChannelConnector, 
 /// The identity of a promoted member, once another member has confirmed it.
 ///
 /// # Errors
-/// `Removed` if it is no longer a member. `Config` if it has run before and lost its data. `Unavailable` if startup was cancelled before
-/// any member responded.
+/// `Removed` if it is no longer a member. `DataMissing` if it has run before and lost its data. `Unavailable` if startup was cancelled
+/// before any member responded.
 pub(super) async fn join_promoted(
     config: &Config,
     promotion: &Promotion,
@@ -192,7 +193,7 @@ pub(super) async fn join_promoted(
     let mut logged: Option<Instant> = None;
     loop {
         let mut failures = Vec::new();
-        let mut answers = members_at_each(peer_urls.iter().cloned(), connector);
+        let mut answers = members_at_each(peer_urls.iter().cloned(), connector, Purpose::Cooperation);
         while let Some((url, answer)) = answers.next().await {
             match answer {
                 Ok(reply) if reply.cluster_id != *cluster => failures.push(format!("{url}: it belongs to cluster {:x}", reply.cluster_id)),
@@ -224,7 +225,7 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
     let members = config.initial_members()?;
     let mut failures = Vec::new();
     let mut mismatch = None;
-    let mut answers = members_at_each(initial_peer_urls(config, &config.name), connector);
+    let mut answers = members_at_each(initial_peer_urls(config, &config.name), connector, Purpose::Cooperation);
     while let Some((url, answer)) = answers.next().await {
         match answer {
             // This peer's member list may predate this member's addition or last start.
@@ -324,12 +325,12 @@ fn removed(id: u64) -> Error {
 /// the ids of [`IdScheme::Sha256`], this member uses that scheme too.
 ///
 /// # Errors
-/// `Config` if another member's response shows that this member has already run in the cluster.
+/// `DataMissing` if another member's response shows that this member has already run in the cluster.
 pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: &ChannelConnector) -> Result<Identity> {
     let peer_urls = config.advertised_peer_urls(&config.listen_peer_urls);
     let preferred = bootstrap_identity(config, &peer_urls, ids)?;
     let legacy = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
-    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &preferred.name), connector).collect().await;
+    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &preferred.name), connector, Purpose::Evidence).collect().await;
 
     let mut identity = &preferred;
     let mut has_leader = false;

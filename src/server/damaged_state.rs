@@ -44,6 +44,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::REMOVED;
 use crate::net::peer::Transport;
+use crate::net::peer::unary::Purpose;
 use crate::proto::internal::Member;
 use crate::raft::LogId;
 use crate::raft::machine::StateMachine;
@@ -229,7 +230,7 @@ async fn fetch(
 /// Returns the other members, as reported by the peers that respond. For each peer that fails, adds the reason to `failures`.
 async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>, failures: &mut Vec<String>) -> BTreeMap<u64, Member> {
     let mut members = BTreeMap::new();
-    let mut answers = members_at_each(peers.iter().cloned(), &opener.connector);
+    let mut answers = members_at_each(peers.iter().cloned(), &opener.connector, Purpose::Cooperation);
     while let Some((url, answer)) = answers.next().await {
         match answer {
             Ok(reply) if reply.cluster_id != identity.cluster_id => {

@@ -25,6 +25,7 @@ use futures_util::StreamExt;
 use super::bootstrap::members_at_each;
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
+use crate::net::peer::unary::Purpose;
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::timeline_change::Change;
@@ -80,7 +81,7 @@ pub(super) async fn apply(
 async fn refuse_if_majority_is_up(identity: &Identity, membership: &Membership, connector: &ChannelConnector) -> Result<()> {
     let voters: Vec<u64> = membership.voter_ids().collect();
     let urls = voters.iter().filter(|id| **id != identity.member_id).filter_map(|id| membership.get_node(id)?.peer_urls.first().cloned());
-    let mut answers = members_at_each(urls, connector);
+    let mut answers = members_at_each(urls, connector, Purpose::Evidence);
     let mut up = Vec::new();
     while let Some((url, answer)) = answers.next().await {
         if answer.is_ok_and(|reply| reply.cluster_id == identity.cluster_id) {

@@ -24,7 +24,7 @@ use crate::config::{Config, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::net::channel::ChannelConnector;
-use crate::net::peer::unary::{known_members_at, members_at};
+use crate::net::peer::unary::{Purpose, known_members_at, members_at};
 use crate::net::tls::Tls;
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 use crate::runtime::tasks::join_few;
@@ -183,7 +183,8 @@ async fn wait_for_peers(
 async fn is_removed(etcd: &EtcdDirectory, connector: &ChannelConnector) -> bool {
     let (own, others): (Vec<_>, Vec<_>) = etcd.members.members.iter().partition(|(id, _)| **id == etcd.member_id);
     let is_own = |listed: &ListedMember| listed.id == etcd.member_id || own.iter().any(|(_, own)| own.peer_urls == listed.peer_urls);
-    let replies = join_few(others.iter().flat_map(|(_, member)| &member.peer_urls).map(|url| members_at(url, connector))).await;
+    let replies =
+        join_few(others.iter().flat_map(|(_, member)| &member.peer_urls).map(|url| members_at(url, connector, Purpose::Evidence))).await;
     replies.iter().flatten().any(|reply| reply.cluster_id == etcd.cluster_id && reply.newest && !reply.members.iter().any(is_own))
 }
 

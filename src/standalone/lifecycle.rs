@@ -291,7 +291,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         // `is_copy` below refuses a directory whose URLs are all unknown to the settings, but it skips the check if `peer_urls` is empty,
         // as it is for a one-member cluster. So add the default URL, to have this directory checked too.
         let has_listed_peers = !self.others().is_empty();
-        if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
+        let is_unconfirmed = arbiter.is_unconfirmed().await;
+        if has_listed_peers && is_unconfirmed && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
         }
 
@@ -311,6 +312,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 is_removed: decision::is_removed(cluster_id, &answers),
                 has_leader: profiles.iter().any(|peer| peer.cluster_id == cluster_id && peer.has_quorum),
                 running_predecessor: arbiter.check_rollback(&profiles, Subject::Member).await,
+                too_old: answers.iter().find_map(Answer::too_old).filter(|_| is_unconfirmed).map(ToString::to_string),
             }
         };
         let step = arbiter.decide(Facts { obstacle, ..Facts::new(Subject::Member) }, peers).await;

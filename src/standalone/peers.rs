@@ -72,6 +72,10 @@ pub(super) struct Answer {
 }
 
 impl Answer {
+    pub fn too_old(&self) -> Option<&TooOld> {
+        if let Err(Failure::TooOld(refusal)) = &self.state { Some(refusal) } else { None }
+    }
+
     pub fn new(peer: &Peer, response: Result<Response, Failure>) -> Answer {
         let (state, details) = match response {
             Ok(mut response) => {

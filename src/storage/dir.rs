@@ -131,7 +131,7 @@ impl DataDir {
     /// - `Format` when the directory was written by another program or a newer release.
     /// - `Corrupt` when `identity` is damaged.
     /// - `Removed` when the member was removed from its cluster.
-    /// - `Config` when the member's log is not in `wal_dir`.
+    /// - `Config` when the member's log is not in `wal_dir`, and `DataMissing` when it is nowhere.
     /// - `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
         // Refuse an embedded node's data directory, which has another layout. The string is the remedy that the error names.

@@ -48,7 +48,7 @@ pub(crate) fn last_used(member: &Path) -> Result<PathBuf> {
 /// The directory of the log: `configured`, or else the default one in the directory `member`. `owner` is `None` for a new member.
 ///
 /// # Errors
-/// `Config` if the member's log is elsewhere, or the directory holds another member's log; `Io`.
+/// `Config` if the member's log is elsewhere, or the directory holds another member's log; `DataMissing` if the log is gone; `Io`.
 pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<LogOwner>) -> Result<PathBuf> {
     let inside = member.join(INSIDE);
     let wal = configured.unwrap_or(&inside);

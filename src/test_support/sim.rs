@@ -33,8 +33,8 @@
 //! simulation is still valid, but a seed may not reproduce a run.
 //!
 //! # Not simulated
-//! HTTP, TLS and TCP below the peer transport, queues in routers, sled, received snapshot files (they are real), broken disks, and clock jumps.
-//! Election timers run at the same rate everywhere.
+//! HTTP, TLS and TCP below the peer transport, queues in routers, sled, received snapshot files (they are real), broken disks, and clock
+//! jumps. Election timers run at the same rate everywhere.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet};

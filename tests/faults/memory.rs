@@ -1,7 +1,7 @@
 //! The memory of members as the kernel sees it: under a flood of clients, with idle watch streams, and with many leases.
 //!
-//! The tests print their figures. `QUORATE_FLOOD_CLIENTS` (default 400) and `QUORATE_FLOOD_MIB` (default 128) set the size of the flood, and
-//! `QUORATE_FLOOD_SECONDS` (default 20) the length of each of its two phases.
+//! The tests print their figures. `QUORATE_FLOOD_CLIENTS` (default 400) and `QUORATE_FLOOD_MIB` (default 128) set the size of the flood,
+//! and `QUORATE_FLOOD_SECONDS` (default 20) the length of each of its two phases.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

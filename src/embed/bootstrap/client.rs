@@ -97,7 +97,8 @@ impl Dialer {
         self.tls.as_ref().map_or_else(Bytes::new, |tls| Bytes::copy_from_slice(tls.key().public()))
     }
 
-    /// The token for verifying a request and sealing its response: the previous token if that has sealed the request, or else the current one.
+    /// The token for verifying a request and sealing its response: the previous token if that has sealed the request, or else the current
+    /// one.
     pub fn token_of(&self, request: &Envelope) -> &Token {
         self.previous_token.as_ref().filter(|previous| previous.verify(Kind::Request, request).is_ok()).unwrap_or(&self.token)
     }

@@ -124,8 +124,8 @@ pub struct PaxosNode {
     ready_since: Option<u64>,
     /// The tick before which this node does not propose.
     quiet_until: u64,
-    /// Whether this node was already promoted when it started. A promotion takes effect only at the next start, so a promoted node runs as a
-    /// server if this is set, and still as a client otherwise.
+    /// Whether this node was already promoted when it started. A promotion takes effect only at the next start, so a promoted node runs as
+    /// a server if this is set, and still as a client otherwise.
     serves: bool,
 }
 

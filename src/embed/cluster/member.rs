@@ -95,7 +95,8 @@ pub(in crate::embed) fn other_voters(view: &ClusterView, own: NodeId) -> OtherVo
 /// The configuration of the node's server. `has_run` says whether its member is known to have run in this directory.
 ///
 /// # Errors
-/// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `Config` for an invalid or unknown address.
+/// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `DataMissing` when it is gone; `Config` for an
+/// invalid or unknown address.
 pub(in crate::embed) fn server_config(
     config: &EmbedConfig,
     dir: &NodeDir,

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{self, Accused, Run};
+use crate::net::peer::release::TooOld;
 use crate::proto::node::{Extension, Report};
 
 /// How long a node's previous address has to answer. It must be shorter than the timeout with which nodes poll each other, because this
@@ -55,10 +56,18 @@ pub(in crate::embed) struct Identified {
 
 /// Asks the node at a URL who it is, without announcing this node. `None` if it is silent, too old, or has no cluster.
 pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<Identified> {
+    try_identify(node, url).await?.ok()
+}
+
+/// As [`identify`], but tells a node that is too old from a silent one.
+pub(super) async fn try_identify(node: &NodeContext, url: &str) -> Option<Result<Identified, TooOld>> {
     let mut client = node.client(url.to_owned());
-    let reply = timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()?.ok()?;
+    let reply = match timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()? {
+        Ok(reply) => reply,
+        Err(status) => return TooOld::of(&status).cloned().map(Err),
+    };
     let NodeResponse::Present { who, known, .. } = reply.response else { return None };
-    Some(Identified { who, view: known, report: reply.extension.report? })
+    Some(Ok(Identified { who, view: known, report: reply.extension.report? }))
 }
 
 /// The URL of another process with the sender's id, if one still runs where that node was last known.

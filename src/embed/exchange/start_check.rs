@@ -27,7 +27,7 @@ use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copies::{HOLDER_TIMEOUT, Identified, identify, twin_at};
+use super::copies::{HOLDER_TIMEOUT, Identified, identify, try_identify, twin_at};
 use super::foreign::{adopt_verdicts, apply_rule};
 use super::{absorb, announcement};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
@@ -36,6 +36,7 @@ use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
+use crate::net::peer::release::TooOld;
 use crate::proto::node::Report;
 use crate::proto::recovery::ServerProfile;
 use crate::raft::timeline::forks::ForkKind;
@@ -174,7 +175,8 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
             if arbiter.profile().log_summary.is_some_and(|own| own.forks.iter().any(|fork| fork.kind() == ForkKind::Rollback)) {
                 arbiter.check_rollback(&former_servers(node, &known).await, Subject::Node).await;
             }
-            meet_others(node, &known).await
+            let (peers, too_old) = join(meet_others(node, &known), old_node(node, &known)).await;
+            Peers { too_old: too_old.map(|refusal| refusal.to_string()), ..peers }
         };
         let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { return };
 
@@ -184,11 +186,24 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
     }
 }
 
+/// The addresses at which a restored node looks for the former cluster.
+async fn former_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
+    let mut urls = known_urls(node, known);
+    urls.extend(node.recovery.rebuilder.sources.former_voter_urls().await);
+    urls
+}
+
+/// The refusal of a node at those addresses whose release is too old.
+async fn old_node(node: &NodeContext, known: &ClusterView) -> Option<TooOld> {
+    let urls = former_urls(node, known).await;
+    let answers = join_all(urls.iter().filter(|url| **url != node.me().peer_url).map(|url| try_identify(node, url))).await;
+    answers.into_iter().flatten().find_map(Result::err)
+}
+
 /// The profiles of the servers that a restored node can find. The servers may all be outside `JOIN` by now. So the node also asks the
 /// voters that its former data lists, and the servers that the answering nodes know.
 async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerProfile> {
-    let mut urls = known_urls(node, known);
-    urls.extend(node.recovery.rebuilder.sources.former_voter_urls().await);
+    let urls = former_urls(node, known).await;
     let mut found: Vec<Identified> = ask_around(node, urls.clone()).collect().await;
 
     let named = found.iter().flat_map(|answer| &answer.view.servers).map(|server| server.peer_url.clone());

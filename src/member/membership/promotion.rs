@@ -24,9 +24,9 @@
 //! [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be replaced in turn.
 //!
 //! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
-//! records its group in `promotion_group` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
-//! so any leader can continue after a leader change or a restart. Any leader also completes a joint membership. Only the timer that detects
-//! a learner without progress ([`StallTimers`]) restarts with each new leader.
+//! records its group in `promotion_group` (0 for none), and the members it `replaces`. This record is written by the entry that adds the
+//! learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership. Only the timer
+//! that detects a learner without progress ([`StallTimers`]) restarts with each new leader.
 //!
 //! # The leader's loop
 //! [`promote_learners`](ClusterMembership::promote_learners) polls the membership, and checks in this order:

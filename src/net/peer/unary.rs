@@ -104,27 +104,37 @@ pub(super) async fn call_encoded(
     })
 }
 
+/// Why a process asks for a member list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// To join the member or to copy its state, which needs a supported [release].
+    Cooperation,
+    /// To learn whether it is safe to start. A member of any release counts: a guard must not take a running one for down.
+    Evidence,
+}
+
 /// Fetches the cluster id and the member list from the member at a peer URL. Used by a process that does not belong to the cluster yet.
 ///
 /// # Errors
-/// If no member is listening at the URL, if the member does not respond, or if its [release] is too old. The message
-/// includes the URL.
-pub(crate) async fn members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
-    ask_for_members(url, connector, true).await
+/// If no member is listening at the URL, or if the member does not respond or does not suit the purpose. The message includes the URL.
+pub(crate) async fn members_at(url: &str, connector: &ChannelConnector, purpose: Purpose) -> Result<MembersResponse, Status> {
+    ask_for_members(url, connector, true, purpose).await
 }
 
 /// Like [`members_at`], but the member responds from its local state, without consulting the leader.
 pub(crate) async fn known_members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
-    ask_for_members(url, connector, false).await
+    ask_for_members(url, connector, false, Purpose::Evidence).await
 }
 
-async fn ask_for_members(url: &str, connector: &ChannelConnector, newest: bool) -> Result<MembersResponse, Status> {
+async fn ask_for_members(url: &str, connector: &ChannelConnector, newest: bool, purpose: Purpose) -> Result<MembersResponse, Status> {
     let mut channel = PeerChannel::new(connector.clone());
     let members = async {
         channel.connect(|| Ok(url.to_owned())).await?;
         let request = MembersRequest { newest, ..MembersRequest::default() };
         let response = call(&mut channel, None, Method::Members, request, MEMBERS_TIMEOUT).await?;
-        release::check_port(url, response.protocol, &mut channel).await?;
+        if purpose == Purpose::Cooperation {
+            release::check_port(url, response.protocol, &mut channel).await?;
+        }
         Ok(response)
     };
     timeout(MEMBERS_TIMEOUT, members).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{url}: no response"))))

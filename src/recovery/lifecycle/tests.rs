@@ -57,7 +57,8 @@ impl Findings {
                 Check::Predecessor => facts.predecessor = Some(Activity::Stopped),
                 Check::Peers => {
                     let running_predecessor = self.has_met_predecessor.then(|| "it has a quorum".into());
-                    facts.peers = Some(Peers { is_removed: self.is_removed, has_leader: self.has_leader, running_predecessor });
+                    facts.peers =
+                        Some(Peers { is_removed: self.is_removed, too_old: None, has_leader: self.has_leader, running_predecessor });
                 }
                 Check::Log if self.is_replaced => facts.fate = Some(Fate::Replaced),
                 Check::Log if self.is_abandoned => {
@@ -116,4 +117,16 @@ fn server_that_was_told_to_leave_checks_only_its_log() {
 
     facts.fate = Some(Fate::Stays);
     assert_eq!(next_step(&facts), Step::Start);
+}
+
+#[test]
+fn restored_cluster_waits_for_an_old_peer_unless_it_already_has_a_leader() {
+    for subject in [Subject::Member, Subject::Node] {
+        let step = |has_leader| {
+            let peers = Peers { has_leader, too_old: Some("b runs quorate 0.1.7".into()), ..Peers::default() };
+            next_step(&Facts { peers: Some(peers), fate: Some(Fate::Stays), ..Facts::after_meeting(subject) })
+        };
+        assert!(matches!(step(false), Step::Wait(_, reason) if reason.contains("b runs quorate 0.1.7")));
+        assert_eq!(step(true), Step::Start);
+    }
 }

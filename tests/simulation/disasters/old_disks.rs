@@ -125,7 +125,8 @@ async fn roll_back(site: &Site, absent: usize, intent: Intent, replaced: &[Clust
 
 /// Reverts all machines to snapshots, so that only the backup store has their later writes.
 ///
-/// The cluster then uses its revisions again, which the ledger cannot tell apart. So this scene checks its outcome itself, and ends the run.
+/// The cluster then uses its revisions again, which the ledger cannot tell apart. So this scene checks its outcome itself, and ends the
+/// run.
 pub async fn revert(site: &Site) -> Result<(), String> {
     let written_since = |first: usize| BTreeSet::from_iter(site.ledger.borrow().writes[first..].iter().map(|write| write.key.clone()));
     let writes = || site.ledger.borrow().writes.len();

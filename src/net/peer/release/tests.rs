@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::tests::{Member, transport};
-use crate::net::peer::unary::members_at;
+use crate::net::peer::unary::{Purpose, members_at};
 use crate::proto::stream::{Hello, Lane};
 use crate::util::sync::lock;
 
@@ -85,10 +85,17 @@ async fn old_member_is_refused_until_it_is_upgraded() {
 async fn member_does_not_join_an_old_cluster() {
     let port = OldPort::open("0.1.7", tonic::Code::Ok).await;
     let connector = ChannelConnector::for_peers(None, None);
-    assert_refused(members_at(&port.url, &connector).await, "0.1.7");
+    assert_refused(members_at(&port.url, &connector, Purpose::Cooperation).await, "0.1.7");
 
     *lock(&port.release) = "0.1.8";
-    members_at(&port.url, &connector).await.unwrap();
+    members_at(&port.url, &connector, Purpose::Cooperation).await.unwrap();
+}
+
+/// Otherwise `--force-new-cluster` would split a cluster whose majority runs an old release.
+#[tokio::test]
+async fn guards_of_a_start_see_an_old_member() {
+    let port = OldPort::open("0.1.7", tonic::Code::Ok).await;
+    members_at(&port.url, &ChannelConnector::for_peers(None, None), Purpose::Evidence).await.unwrap();
 }
 
 #[tokio::test]
