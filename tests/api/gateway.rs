@@ -391,7 +391,7 @@ async fn watches_and_snapshots() {
 /// Sends messages over WebSocket. Returns the response head and the first `answers` messages received.
 fn over_websocket(member: &Member, path: &str, headers: &str, messages: &[&str], answers: usize) -> (String, Vec<String>) {
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
-    let mut stream = open(member, "GET", path, &format!("{upgrade}\r\n{headers}\r\n"));
+    let mut stream = open(member, "GET", path, &format!("{headers}{upgrade}\r\n\r\n"));
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
@@ -407,6 +407,11 @@ fn over_websocket(member: &Member, path: &str, headers: &str, messages: &[&str],
         Err(err) => panic!("{path} {messages:?}: {err}"),
     });
     let answers = answers.collect();
+    // A watch is still open, so the client ends it, and must get a close frame back.
+    if path == "/v3/watch" {
+        socket.close(None).expect("the member reads the close frame");
+        while !socket.read().expect("the member answers the close frame").is_close() {}
+    }
     // Sort the headers, and drop the date.
     let head = String::from_utf8_lossy(&head).to_lowercase();
     let mut lines: Vec<&str> = head.lines().filter(|line| !line.is_empty() && !line.starts_with("date:")).collect();
@@ -431,7 +436,7 @@ async fn streams_over_websocket() {
     both("/v3/watch", "Cookie: token=nonsense\r\n", &[watches[1], r#"{"cancel_request":{"watch_id":"7"}}"#], 2);
     both("/v3/lease/grant", "", &[r#"{"ID":"7","TTL":"1000"}"#], 1);
     both("/v3/lease/keepalive", "", &[r#"{"ID":7}"#, r#"{"ID":8}"#], 2);
-    both("/v3/kv/put", "", &["{}"], 1);
+    both("/v3/kv/put", "Connection: keep-alive\r\n", &["{}"], 1);
 }
 
 #[tokio::test]

@@ -14,18 +14,21 @@
 //!   closes, the call finishes, or the client closes the WebSocket.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::stream::SplitSink;
 use futures_util::{SinkExt, StreamExt, stream};
-use http::header::{AUTHORIZATION, COOKIE, SEC_WEBSOCKET_PROTOCOL};
-use http::{HeaderMap, HeaderValue, Method, Request, Response};
+use http::header::{
+    AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
@@ -34,7 +37,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use super::super::grpc::STREAM_STALL;
 use super::super::limits::ConnectionUsage;
 use super::{Chunk, Framing, Gateway, PIECE, ResponseBody};
-use crate::api::upgrade::Session;
+use crate::api::upgrade::{Session, switching_to};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::silence::unless_silent;
 
@@ -45,7 +48,21 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Size of the read buffer, which even an idle session holds.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
+/// How long a client that has closed the WebSocket may take to accept the reply.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 const BEARER: &str = "Bearer";
+
+/// The `Sec-WebSocket-Key` of an upgrade request; `None` for any other request. tungstenite's own check refuses requests that etcd
+/// accepts: repeated headers, and HTTP/1.0, which nginx sends by default.
+fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
+    let has = |name: HeaderName, wanted: &str| {
+        let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).any(|value| value.trim().eq_ignore_ascii_case(wanted))
+    };
+    let asks = has(CONNECTION, "upgrade") && has(UPGRADE, "websocket") && has(SEC_WEBSOCKET_VERSION, "13");
+    if asks { headers.get(SEC_WEBSOCKET_KEY) } else { None }
+}
 
 /// The client's token, from the first of these that has one: the cookie, the subprotocol, the `Authorization` header.
 fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
@@ -66,10 +83,17 @@ pub(in crate::api) fn upgrade<B>(
     request: &mut Request<B>,
     usage: &Arc<ConnectionUsage>,
 ) -> Option<Response<ResponseBody>> {
-    let mut response = create_response_with_body(request, || ResponseBody::whole(Bytes::new())).ok()?;
+    if request.method() != Method::GET {
+        return None;
+    }
+    let key = key(request.headers())?;
+
+    let mut response = switching_to("websocket");
+    let headers = response.headers_mut();
+    headers.insert(SEC_WEBSOCKET_ACCEPT, HeaderValue::try_from(derive_accept_key(key.as_bytes())).ok()?);
     // A browser expects the server to select one of the offered subprotocols. Select `Bearer`, without the token.
     if request.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|protocol| protocol.as_bytes().starts_with(BEARER.as_bytes())) {
-        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
+        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
 
     // Prepare the POST request that the gateway will answer. The client's messages become its body.
@@ -136,8 +160,10 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
 
     tokio::select! {
         () = read => {}
-        () = answer => {}
+        () = answer => return,
     }
+    // Send the reply to the client's close frame, without which a browser reports an error.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, sink.close()).await;
 }
 
 /// Sends a line as one message, in small frames so that little is buffered. `is_pinned` marks the response to a read that holds up
@@ -169,12 +195,23 @@ async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Chunk, is_pi
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderName;
-
     use super::*;
 
     fn headers(pairs: &[(HeaderName, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))).collect()
+    }
+
+    #[test]
+    fn upgrade_requires_all_headers() {
+        let mut asked = headers(&[
+            (CONNECTION, "keep-alive, Upgrade"),
+            (UPGRADE, "WebSocket"),
+            (SEC_WEBSOCKET_VERSION, "13"),
+            (SEC_WEBSOCKET_KEY, "dGhlIHNhbXBsZSBub25jZQ=="),
+        ]);
+        assert!(key(&asked).is_some());
+        asked.remove(UPGRADE);
+        assert!(key(&asked).is_none());
     }
 
     #[test]
