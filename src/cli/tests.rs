@@ -200,10 +200,10 @@ fn conflicting_flags_of_commands_are_rejected() {
 }
 
 #[test]
-fn parse_refuses_commands_of_the_binary() {
-    for line in ["embed", "node list"] {
-        let error = parse(words(line).into_iter().map(OsString::from), [], |_| unreachable!()).unwrap_err().to_string();
-        assert!(error.contains("available only in the binary"), "{line}: {error}");
+fn test_server_takes_only_the_flags_of_a_plain_member() {
+    for flags in ["--root-password=x", "--initial-cluster-state=auto"] {
+        let error = invocation(&format!("test-server -- {flags}")).unwrap_err().to_string();
+        assert!(error.contains("only to a standalone member"), "{flags}: {error}");
     }
 }
 

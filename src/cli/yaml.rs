@@ -9,7 +9,7 @@
 //!
 //! The configuration file of an embedded node has other keys, and no sections. [`plain_entries`] parses it with the same limits.
 
-use serde::de::{Deserializer, MapAccess, Visitor};
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
 use super::assignments::Assignment;
@@ -95,21 +95,26 @@ fn flattened(prefix: &str, section: Map<String, Value>) -> Vec<(String, Value)> 
 
 /// Parses a file, within the limits on depth and size.
 fn parse(text: &str, seed: TopLevel<'_>) -> Result<Vec<(String, Value)>> {
-    let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX, max_documents: 2 },
-        duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
-        with_snippet: false,
+    let options = || {
+        serde_saphyr::options! {
+            budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX },
+            duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
+            with_snippet: false,
+        }
     };
-    // Templates often leave a last `---`, which begins an empty document.
-    let text = text.trim_end().strip_suffix("\n---").unwrap_or(text);
-    serde_saphyr::with_deserializer_from_str_with_options(text, options, |file| file.deserialize_any(seed)).map_err(|error| {
-        Error::Config(match error {
-            serde_saphyr::Error::MultipleDocuments { .. } => {
-                "the configuration file contains more than one YAML document; only one is allowed".into()
-            }
-            error => format!("cannot parse the configuration file: {error}"),
-        })
-    })
+    let mut first = Vec::new();
+    // Templates often leave empty documents at the end, which this count skips.
+    let has_one_document = || serde_saphyr::from_multiple_with_options::<IgnoredAny>(text, options()).is_ok_and(|all| all.len() == 1);
+    match serde_saphyr::with_deserializer_from_str_with_options(text, options(), |file| {
+        file.deserialize_any(seed).map(|entries| first = entries)
+    }) {
+        Ok(()) => Ok(first),
+        Err(serde_saphyr::Error::MultipleDocuments { .. }) if !first.is_empty() && has_one_document() => Ok(first),
+        Err(serde_saphyr::Error::MultipleDocuments { .. }) => {
+            Err(Error::Config("the configuration file contains more than one YAML document; only one is allowed".into()))
+        }
+        Err(error) => Err(Error::Config(format!("cannot parse the configuration file: {error}"))),
+    }
 }
 
 /// Parses the top-level entries of a file. Repeated keys are preserved.
@@ -168,9 +173,11 @@ fn push(
     notes: &mut Vec<Note>,
 ) -> Result<()> {
     let Some((flag, is_deprecated)) = flag else {
-        // The nearest flag is the key itself if that flag is not allowed in a file. Suggest nothing then.
-        let suggestion =
-            server_flags::nearest(&source).filter(|name| *name != source).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        // The nearest flag is the key itself if that flag is not allowed in a file, and no flag is a key of a section.
+        let suggestion = server_flags::nearest(&source)
+            .filter(|name| *name != source && !source.contains('.'))
+            .map(|name| format!("; did you mean {name}?"))
+            .unwrap_or_default();
         // The key may be a pasted `NAME=value`. Omit the value, which may be a secret.
         let source = source.split('=').next().unwrap_or_default();
         notes.push(Note::warning(format!("unknown key in the configuration file, ignored: {source}{suggestion}")));

@@ -135,6 +135,9 @@ impl<M: Machine> Lifecycle<'_, M> {
     pub async fn run(mut self) -> Result<()> {
         // Wrong settings must fail before anything is written. The `StoreSurvey` is created only to validate the backup settings.
         let password = root_password::read(self.options)?;
+        if password.as_ref().is_some_and(|password| password.0.trim() != password.0) {
+            tracing::warn!("the root password begins or ends with whitespace, which is a part of it");
+        }
         self.options.backups().map(|store| StoreSurvey::new(store, Vec::new())).transpose()?;
 
         let stop = self.stop;

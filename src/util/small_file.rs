@@ -23,12 +23,16 @@ pub(crate) fn read_up_to(path: &Path, max: u64) -> io::Result<Vec<u8>> {
 /// As [`read_up_to`]; `InvalidData` if the file is in another encoding. No character is ever replaced, because the text may be a secret.
 pub(crate) fn read_text(path: &Path, max: u64) -> io::Result<String> {
     let bytes = read_up_to(path, max)?;
-    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
     // UTF-16 without a mark can pass for UTF-8 with a NUL after each letter.
     if is_malformed || text.contains('\0') {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("it is not text in {}; save it as UTF-8", encoding.name())));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "it is not text in UTF-8, or in UTF-16 with a byte order mark; save it as UTF-8",
+        ));
     }
-    Ok(text.into_owned())
+    // Each editor that keeps the old mark adds one.
+    Ok(text.trim_start_matches('\u{feff}').into())
 }
 
 #[cfg(test)]
@@ -48,7 +52,13 @@ mod tests {
     #[test]
     fn marked_text_reads_like_plain_text() {
         let marked = "\u{feff}zürich\r\n";
-        for bytes in ["zürich\r\n".into(), marked.into(), utf_16(marked, u16::to_le_bytes), utf_16(marked, u16::to_be_bytes)] {
+        for bytes in [
+            "zürich\r\n".into(),
+            marked.into(),
+            format!("\u{feff}{marked}").into(),
+            utf_16(marked, u16::to_le_bytes),
+            utf_16(marked, u16::to_be_bytes),
+        ] {
             assert_eq!(read(&bytes).unwrap(), "zürich\r\n");
         }
     }

@@ -120,7 +120,7 @@ fn errors_name_the_invalid_setting() {
         ),
         (&[("JOIN", "10.0.0.1"), here, ("KV_TOKEN", " ")], "KV_TOKEN cannot be used; it is blank"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_TOKEN", "hunter2"), ("KV_TOKEN_FILE", "t")], "KV_TOKEN and KV_TOKEN_FILE are both set"),
-        (&[("JOIN", "10.0.0.1"), here, ("KV_TOKEN_FILE", "/nowhere/at/all")], "KV_TOKEN_FILE cannot be used; it cannot be opened"),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_TOKEN_FILE", "/nowhere/at/all")], "KV_TOKEN_FILE cannot be used; No such file"),
     ] {
         let got = refused(vars);
         assert!(got.contains(want), "{vars:?}: {got}, wanted {want}");
