@@ -279,7 +279,7 @@ groups:
           description: Read `warnings` in any node's /v1/health. They name the server and the remedy.
 
       - alert: quorateNodeMisconfigured
-        expr: quorate_node_warning{job=~".*quorate.*", id=~"backup-store|disk-full|duplicate-node|clock-offset|join-unreachable|restore-abandoned|setting-misread|stranded-backups|tls-incomplete|token-refused|writes-set-aside"} == 1
+        expr: quorate_node_warning{job=~".*quorate.*", id=~"backup-store|disk-full|duplicate-node|clock-offset|join-unreachable|release-too-old|restore-abandoned|setting-misread|stranded-backups|tls-incomplete|token-refused|writes-set-aside"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -32,8 +32,9 @@ use super::security::Security;
 use crate::client::RemoteOptions;
 use crate::config::{INTERNET, source_ip};
 use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_embedded};
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 use crate::member::membership::promotion::{ineligible, reason};
+use crate::net::peer::release::TooOld;
 use crate::net::tls::NodeKey;
 use crate::proto::bootstrap::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
@@ -365,6 +366,7 @@ impl Admin {
 
     async fn try_addresses(&self, request: &Request) -> Result<Outcome> {
         let mut tried = Vec::new();
+        let mut has_old_node = false;
         let mut cluster = self.cluster;
         let mut next: VecDeque<String> = self.first_urls(LOOKUP_TIMEOUT).await.into();
         let mut seen: BTreeSet<String> = next.iter().cloned().collect();
@@ -400,11 +402,15 @@ impl Admin {
                     }
                 }
                 Ok(_) => "it belongs to no cluster".to_owned(),
-                Err(status) => status.message().to_owned(),
+                Err(status) => {
+                    has_old_node |= TooOld::of(&status).is_some();
+                    status.message().to_owned()
+                }
             };
             tried.push(format!("{url}: {failure}"));
         }
-        Err(Error::Unavailable(tried.join("; ").into()))
+        let tried = tried.join("; ");
+        Err(Error::Unavailable(if has_old_node { Outage::OldRelease(tried) } else { Outage::Other(tried) }))
     }
 
     /// The peer URLs at which a search begins: first the DNS records of each name in `JOIN` that stands for several machines (a *pool*),

@@ -16,6 +16,8 @@ pub enum Outage {
     Behind,
     /// The node knows that the store accepts no writes, for this reason.
     ReadOnly(String),
+    /// The members that answer run a release that is too old. The text names them.
+    OldRelease(String),
     /// Any other cause. The text names each endpoint that was tried, with its error.
     Other(String),
 }
@@ -25,7 +27,7 @@ impl fmt::Display for Outage {
         match self {
             Outage::Behind => f.write_str(BEHIND),
             Outage::ReadOnly(reason) => write!(f, "{READ_ONLY}{reason}"),
-            Outage::Other(why) => f.write_str(why),
+            Outage::OldRelease(why) | Outage::Other(why) => f.write_str(why),
         }
     }
 }

@@ -158,7 +158,11 @@ fn standalone_notes(member: &Member) -> NodeNotes {
     let lists_only_itself = member.controls().listed_members() == 1 && voters > 1;
     let outdated = lists_only_itself.then(|| NodeWarning::ListOutdated(format!("it lists only itself, but {voters} members vote")));
 
-    let warnings = [diverged, set_aside, outdated, member.controls().login_warning(), shortage.map(NodeWarning::NotRedundant)];
+    let transport = member.transport();
+    let refusal = transport.linked_ids().into_iter().find_map(|id| transport.get(id)?.recent_refusal());
+    let too_old = refusal.map(|refusal| NodeWarning::ReleaseTooOld(refusal.to_string()));
+
+    let warnings = [diverged, set_aside, outdated, too_old, member.controls().login_warning(), shortage.map(NodeWarning::NotRedundant)];
     let is_auto = member.controls().listed_members() > 0;
     let certificates = member.counters().node.expiries().into_iter().map(|expiry| expiry.warning(environment::now()));
     NodeNotes { warnings: warnings.into_iter().chain(certificates).flatten().collect(), is_auto, ..NodeNotes::default() }

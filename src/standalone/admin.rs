@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::decision;
 use super::peers::{Answer, Caller, Failure, listed};
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 use crate::net::channel::ChannelConnector;
 use crate::net::tls::Tls;
 use crate::proto::standalone::request::Order;
@@ -65,9 +65,16 @@ impl ClusterAdmin {
     }
 
     /// The name of a listed member that has a leader, if any answers.
-    pub async fn serving_member(&self) -> Option<String> {
+    ///
+    /// # Errors
+    /// `Unavailable` if none has, but a member is too old to say.
+    pub async fn serving_member(&self) -> Result<Option<String>> {
         let answers = self.caller.survey(&self.listed, None).await;
-        answers.into_iter().find(|answer| answer.running().is_some_and(|member| member.leader != 0)).map(|answer| answer.peer.name)
+        let serving = answers.iter().find(|answer| answer.running().is_some_and(|member| member.leader != 0));
+        match (serving, answers.iter().find_map(Answer::too_old)) {
+            (None, Some(refusal)) => Err(Error::Unavailable(Outage::OldRelease(refusal.to_string()))),
+            _ => Ok(serving.map(|answer| answer.peer.name.clone())),
+        }
     }
 
     /// Asks the listed members, and then any further members that their answers or the previous list name.

@@ -760,7 +760,10 @@ async fn interrupted_promotion_is_completed() {
 
     // Only a voter serves linearizable reads.
     for node in &mut nodes {
-        check_data(&anonymous(node).await, &expected).await;
+        let user = anonymous(node).await;
+        let read = pb::RangeRequest { key: "a".into(), ..Default::default() };
+        harness::eventually("a read", WAIT_TIMEOUT, async || user.kv().range(read.clone()).await).await;
+        check_data(&user, &expected).await;
     }
     let user = anonymous(&mut nodes[2]).await;
     harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;

@@ -18,7 +18,7 @@ use quorate::embed::admin::Admin;
 use quorate::internals::cli::{BackupCommand, ClusterSource, RestoreCommand};
 use quorate::internals::ctl::Cluster;
 use quorate::internals::standalone::admin::ClusterAdmin;
-use quorate::{Config, Error};
+use quorate::{Config, Error, Outage};
 
 use super::output::{as_columns, print_result, printable};
 use super::progress::with_progress;
@@ -184,21 +184,21 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
         );
 
         let replaces_cluster_or_data = restored.is_successor || restored.aside.is_some();
-        if replaces_cluster_or_data && let Some(name) = serving_server(&command) {
+        if replaces_cluster_or_data && let Some(evidence) = serving_cluster(&command) {
             let _ = writeln!(
                 text,
-                "warning: a cluster still serves at {}. To replace it, stop all its servers before you start this one. To repair only this \
+                "warning: {}. To replace it, stop all its servers before you start this one. To repair only this \
                  server, move the restored data away, and start it empty",
-                printable(&name)
+                printable(&evidence)
             );
         }
         (text, true)
     }))
 }
 
-/// The name of a server in `JOIN` or `--initial-cluster` whose cluster has a leader. Members whose peer port needs a certificate cannot be
-/// asked. The name is only needed for a warning, so any failure gives `None`.
-fn serving_server(command: &RestoreCommand) -> Option<String> {
+/// Says that a cluster in `JOIN` or `--initial-cluster` has a leader, or is too old to tell. Members whose peer port needs a certificate
+/// cannot be asked. This is only needed for a warning, so any other failure gives `None`.
+fn serving_cluster(command: &RestoreCommand) -> Option<String> {
     let ask = async {
         if command.node {
             let nodes = Admin::new(&EmbedConfig::from_env()?)?.nodes().await?;
@@ -206,9 +206,13 @@ fn serving_server(command: &RestoreCommand) -> Option<String> {
         }
         let mut config = Config::default().with_initial_cluster(&command.options.initial_cluster);
         config.initial_cluster_token.clone_from(&command.options.initial_cluster_token);
-        Ok(ClusterAdmin::new(config, "")?.serving_member().await)
+        ClusterAdmin::new(config, "")?.serving_member().await
     };
-    super::block_on(async { tokio::time::timeout(SERVING_TIMEOUT, ask).await.unwrap_or(Ok(None)) }).ok().flatten()
+    match super::block_on(async { tokio::time::timeout(SERVING_TIMEOUT, ask).await.unwrap_or(Ok(None)) }) {
+        Ok(name) => name.map(|name| format!("a cluster still serves at {name}")),
+        Err(Error::Unavailable(Outage::OldRelease(refusal))) => Some(format!("a cluster may still serve: {refusal}")),
+        Err(_) => None,
+    }
 }
 
 fn restore_member(command: &RestoreCommand) -> Result<(String, Restored), Error> {

@@ -47,7 +47,6 @@ mod open_list;
 mod policy;
 mod promotion;
 mod proposer;
-mod stored;
 mod types;
 
 use self::join::KnownClusters;

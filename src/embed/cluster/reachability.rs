@@ -1,6 +1,6 @@
 //! The results of a node's polls of other nodes, for the rest of that node:
 //! - whether `JOIN` is *vacant*, that is, leads to no node of this cluster;
-//! - whether the servers refuse this node's token;
+//! - whether the servers refuse this node's token, or one of them runs a release that is too old;
 //! - by how much to slow the polls in a large cluster.
 
 use std::sync::Mutex;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::pace::Slowdown;
+use crate::net::peer::release::TooOld;
 use crate::util::sync::lock;
 
 /// How long `JOIN` may lead to no node before that is a warning: enough for a listed node to restart.
@@ -20,6 +21,7 @@ pub(in crate::embed) struct Reachability {
     join_vacant_since: Mutex<Option<Instant>>,
     /// The servers that refuse this node's token, if they are a majority of the servers that answer.
     refusing_servers: Mutex<Vec<String>>,
+    old_server: Mutex<Option<TooOld>>,
     slowdown: Mutex<Slowdown>,
 }
 
@@ -46,6 +48,14 @@ impl Reachability {
         let urls = lock(&self.refusing_servers).join(", ");
         (!urls.is_empty())
             .then(|| format!("the servers at {urls} refuse this node's KV_TOKEN; restart it with the cluster's current token"))
+    }
+
+    pub fn set_old_server(&self, refusal: Option<TooOld>) {
+        *lock(&self.old_server) = refusal;
+    }
+
+    pub fn release_warning(&self) -> Option<String> {
+        lock(&self.old_server).as_ref().map(ToString::to_string)
     }
 
     pub fn slowdown(&self) -> Slowdown {

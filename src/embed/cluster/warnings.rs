@@ -151,6 +151,7 @@ pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
         clock_warning(node).map(NodeWarning::ClockOffset),
         node.reachability.join_warning(&node.join).map(NodeWarning::JoinUnreachable),
         node.reachability.token_warning().map(NodeWarning::TokenRefused),
+        node.reachability.release_warning().map(NodeWarning::ReleaseTooOld),
         credentials_warning(node).map(NodeWarning::CredentialsExpiring),
         tls_warning(node).map(NodeWarning::TlsIncomplete),
         pending.map(

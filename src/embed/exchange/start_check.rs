@@ -166,6 +166,7 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
 /// predecessor turns out to run, the restored cluster is *abandoned*: it must never serve. `show` gets the reason for a wait.
 pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
     let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return };
+    let mut logged = String::new();
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
         // Skip the search for a successor in the backup store, because `run` does that search once the node has joined.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
@@ -180,7 +181,10 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
         };
         let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { return };
 
-        tracing::warn!("{reason}");
+        if reason != logged {
+            tracing::warn!("{reason}");
+            logged.clone_from(&reason);
+        }
         show(reason);
         sleep(delay).await;
     }

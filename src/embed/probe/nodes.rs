@@ -123,6 +123,7 @@ struct PeerEntry {
     nodes: u32,
     answer: Option<PeerAnswer>,
     is_token_refused: bool,
+    too_old: Option<TooOld>,
     /// The time since which the address has answered every request.
     alive_since: Option<Instant>,
     /// The peer URLs at which the node has recently heard from servers.
@@ -249,6 +250,7 @@ impl PeerTable {
     fn note(&mut self, url: &str, reply: Result<Reply, Status>, now: Instant) {
         let Some(entry) = self.0.get_mut(url) else { return };
         entry.is_token_refused = reply.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
+        entry.too_old = reply.as_ref().err().and_then(TooOld::of).cloned();
         entry.servers =
             reply.iter().flat_map(|reply| &reply.extension.servers).take(JOIN_MAX).map(|server| server.peer_url.clone()).collect();
         entry.nodes = reply.as_ref().map_or(entry.nodes, |reply| reply.extension.nodes);
@@ -327,6 +329,7 @@ impl NodeProber {
                 let schedule = self.schedule(node, config, &known, &table, began.elapsed());
                 let join = node.join_urls();
                 node.reachability.set_join_vacant(table.is_vacant(&join, cluster, me));
+                node.reachability.set_old_server(known.servers.iter().find_map(|server| table.0.get(&server.peer_url)?.too_old.clone()));
                 node.reachability.set_refusing_servers(table.refusing_servers(&known));
 
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);

@@ -95,6 +95,8 @@ pub(crate) enum NodeWarning {
     JoinUnreachable(String),
     /// Servers refuse this node's `KV_TOKEN`.
     TokenRefused(String),
+    /// A server runs a release that this process refuses.
+    ReleaseTooOld(String),
     /// A certificate file of this process needs to be renewed.
     CertificateExpiring(String),
     CertificateExpired(String),
@@ -128,6 +130,8 @@ impl NodeWarning {
         match self {
             RestoreAbandoned(_) | WritesSetAside(_) | BackendSwitched(_) | ServerFailed(_) | DiskFull(_) | MirrorFailed(_) => true,
             SettingMisread(_) | TokenRefused(_) | CertificateExpiring(_) | CertificateExpired(_) | ListOutdated(_) => true,
+            // Only the newer side knows.
+            ReleaseTooOld(_) => true,
             OlderCluster(_) | OlderClusterSeen(_) | Diverged(_) | StoreOpen(_) | PasswordRefused(_) | MemoryPressure(_) => false,
             MirrorStale(_) | StrandedBackups(_) | BackupStore(_) | DuplicateNode(_) | ClockOffset(_) | JoinUnreachable(_) => false,
             CredentialsExpiring(_) | TlsIncomplete(_) | NotRedundant(_) | ServersChanging(_) => false,
@@ -156,6 +160,7 @@ impl NodeWarning {
             NodeWarning::DuplicateNode(text) => ("duplicate-node", text),
             NodeWarning::ClockOffset(text) => ("clock-offset", text),
             NodeWarning::JoinUnreachable(text) => ("join-unreachable", text),
+            NodeWarning::ReleaseTooOld(text) => ("release-too-old", text),
             NodeWarning::TokenRefused(text) => ("token-refused", text),
             NodeWarning::CertificateExpiring(text) => ("certificate-expiring", text),
             NodeWarning::CertificateExpired(text) => ("certificate-expired", text),

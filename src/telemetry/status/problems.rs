@@ -198,6 +198,11 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             let action = "Set `JOIN` to nodes that exist, or to a DNS name with their addresses, and restart the nodes one at a time.";
             warning(id, "JOIN leads to no node", detail, action)
         }
+        NodeWarning::ReleaseTooOld(_) => {
+            let action = "Upgrade that server too, or take this one back to the old release. Replace or remove nothing: its data is intact \
+                          (CHANGELOG.md).";
+            warning(id, "A server's release is too old", detail, action)
+        }
         NodeWarning::TokenRefused(_) => {
             let action =
                 "Restart this node with the current `KV_TOKEN`. It learns of no changes, and stops working when its certificate expires.";
@@ -259,10 +264,11 @@ impl Status {
             )];
         }
 
-        // A problem of the whole cluster (`no_cluster`) replaces those of single servers. While the operator has to choose between two
-        // clusters, both the `no_cluster` problem and `server-away` are omitted.
+        // A problem of the whole cluster (`no_cluster`) replaces those of single servers. If a warning explains why servers are
+        // missing, both the `no_cluster` problem and `server-away` are omitted, because their remedies would do harm.
+        let is_explained = self.awaits_choice() || self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::ReleaseTooOld(_)));
         let mut problems = match self.no_cluster() {
-            Some(_) if self.awaits_choice() => Vec::new(),
+            Some(_) if is_explained => Vec::new(),
             Some(problem) => vec![problem],
             None => self
                 .servers
@@ -270,8 +276,8 @@ impl Status {
                 .filter_map(|server| Some(Problem { server: Some(server.name().into()), ..self.server_problem(server)? }))
                 .collect(),
         };
-        problems.retain(|found| found.id != "server-away" || !self.awaits_choice());
-        let has_server_problem = !problems.is_empty() || self.awaits_choice();
+        problems.retain(|found| found.id != "server-away" || !is_explained);
+        let has_server_problem = !problems.is_empty() || is_explained;
 
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
         problems.extend([self.shipping_problem(), self.stranded_problem(), self.store_problem()].into_iter().flatten());
@@ -285,7 +291,7 @@ impl Status {
             NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|other| matches!(other, NodeWarning::RestoreAbandoned(_))),
             // `pressure_problem` has reported this already.
             NodeWarning::MemoryPressure(_) => self.health.is_short_of_memory,
-            NodeWarning::JoinUnreachable(_) => self.awaits_choice(),
+            NodeWarning::JoinUnreachable(_) => is_explained,
             _ => false,
         };
         problems

@@ -35,6 +35,21 @@ fn problems(change: impl FnOnce(&mut Status)) -> Vec<String> {
 }
 
 #[test]
+fn old_release_replaces_the_remedies_for_lost_servers() {
+    let refuse = |status: &mut Status, servers: std::ops::Range<usize>| {
+        status.servers[servers].iter_mut().for_each(|server| server.answer = Err("refused".into()));
+        status.notes.warnings.push(NodeWarning::ReleaseTooOld("n3 runs quorate 0.1.7".into()));
+    };
+    assert_eq!(problems(|status| refuse(status, 2..3)), ["release-too-old"]);
+    let without_quorum = problems(|status| {
+        refuse(status, 1..3);
+        status.store.as_mut().unwrap().leader = 0;
+        status.access.refusal = Some("there is no leader".into());
+    });
+    assert_eq!(without_quorum, ["read-only", "release-too-old"]);
+}
+
+#[test]
 fn problems_are_reported_at_their_thresholds() {
     let applied =
         |index| move |status: &mut Status| status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: index, problem: None });

@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::stored;
+mod stored;
 
 use sha2::{Digest, Sha256};
 

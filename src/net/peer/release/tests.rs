@@ -73,12 +73,14 @@ async fn old_member_is_refused_until_it_is_upgraded() {
     let link = transport.link(1, std::slice::from_ref(&port.url));
     assert_refused(link.connect(Lane::Control).await, "0.1.7");
     assert_refused(link.checked_release(), "0.1.7");
+    assert!(link.recent_refusal().is_some());
     assert_refused(link.check_release(&Hello { session: 1, ..Hello::default() }).await, "0.1.7");
 
     *lock(&port.release) = "0.1.8";
     link.check_release(&Hello { session: 2, ..Hello::default() }).await.unwrap();
     link.connect(Lane::Control).await.unwrap();
     link.checked_release().unwrap();
+    assert!(link.recent_refusal().is_none());
 }
 
 #[tokio::test]

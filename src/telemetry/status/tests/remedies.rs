@@ -38,6 +38,7 @@ impl Mode {
         use NodeWarning::*;
         let mut warnings: Vec<fn(String) -> NodeWarning> = vec![CertificateExpiring, CertificateExpired];
         let of_nodes = [BackendSwitched, MemoryPressure, MirrorFailed, MirrorStale, SettingMisread];
+        warnings.extend((!matches!(self, Mode::ExternalEtcd)).then_some(ReleaseTooOld as fn(String) -> NodeWarning));
         match self {
             Mode::Static => warnings.extend([StoreOpen, PasswordRefused, NotRedundant]),
             Mode::Auto => warnings.extend([StoreOpen, PasswordRefused, NotRedundant, Diverged, WritesSetAside, ListOutdated]),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::types::{self, Ballot, Decision};
+use super::{Ballot, Decision};
 
 /// An id as hexadecimal text, because many JSON readers lose precision in large numbers.
 pub(super) mod hex {
@@ -41,18 +41,18 @@ struct Accepted {
     decision: Decision,
 }
 
-impl From<types::Unbound> for Unbound {
-    fn from(types::Unbound { list, entries, promised, accepted, met }: types::Unbound) -> Self {
+impl From<super::Unbound> for Unbound {
+    fn from(super::Unbound { list, entries, promised, accepted, met }: super::Unbound) -> Self {
         let accepted = accepted.map(|(ballot, decision)| Accepted { ballot, decision });
         let met = met.into_iter().map(|(entry, cluster)| (entry, Id(cluster))).collect();
         Unbound { list: Id(list), join: entries, promised, accepted, met }
     }
 }
 
-impl From<Unbound> for types::Unbound {
+impl From<Unbound> for super::Unbound {
     fn from(Unbound { list, join, promised, accepted, met }: Unbound) -> Self {
         let accepted = accepted.map(|accepted| (accepted.ballot, accepted.decision));
         let met = met.into_iter().map(|(entry, cluster)| (entry, cluster.0)).collect();
-        types::Unbound { list: list.0, entries: join, promised, accepted, met }
+        super::Unbound { list: list.0, entries: join, promised, accepted, met }
     }
 }
