@@ -26,6 +26,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -162,8 +163,13 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
         () = read => {}
         () = answer => return,
     }
-    // Send the reply to the client's close frame, without which a browser reports an error.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, sink.close()).await;
+    // Send the reply to the client's close frame, without which a browser reports an error. tungstenite does not flush its last frame.
+    let Ok(mut socket) = sink.reunite(messages) else { return };
+    let reply = async {
+        let _ = SinkExt::flush(&mut socket).await;
+        AsyncWriteExt::flush(socket.get_mut()).await
+    };
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, reply).await;
 }
 
 /// Sends a line as one message, in small frames so that little is buffered. `is_pinned` marks the response to a read that holds up
