@@ -139,10 +139,10 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 /// | [Connections](#connections) | [`remote`](Self::remote); [`namespaced`](Self::namespaced) confines a client to a prefix |
 /// | [Keys and prefixes](#keys-and-prefixes) | [`key`](Self::key) and [`prefix`](Self::prefix), for most reads and writes |
 /// | [etcd's requests](#etcds-requests) | [`range`](Self::range), [`txn`](Self::txn) and [`watch`](Self::watch), with all options |
-/// | [Lists](#lists) | [`list`](Self::list) reads many keys at one revision; [`list_then_watch`](Self::list_then_watch) follows them |
+/// | [Lists](#lists) | [`pages`](Self::pages) reads many keys at one revision; [`list_then_watch_with`](Self::list_then_watch_with) follows them |
 /// | [Mirrors](#mirrors) | [`mirror`](Self::mirror): a local copy, for synchronous reads that need no server |
 /// | [Typed records](#typed-records) | `records`, with the feature `serde` |
-/// | [Conditional writes](#conditional-writes) | [`create`](Self::create), [`compare_and_swap`](Self::compare_and_swap) |
+/// | [Conditional writes](#conditional-writes) | [`create_with`](Self::create_with), [`compare_and_swap_with`](Self::compare_and_swap_with) |
 /// | [Transactions](#transactions) | [`transact`](Self::transact) retries on conflict, and commits exactly once |
 /// | [Leases](#leases) | [`lease_grant`](Self::lease_grant) |
 /// | [Sessions](#sessions) | [`session`](Self::session): a renewed lease, with [locks](Session::lock) and [elections](Session::election) |
