@@ -1,4 +1,4 @@
-//! What the binary, the tests and the fuzz targets need beyond the API. Any release may change it.
+//! Internal items for the binary, the tests and the fuzz targets. They are not part of the API, and may change in any release.
 //!
 //! Items are listed one by one, so that the compiler reports the unused code behind them.
 

@@ -18,6 +18,7 @@
 //! variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error. An unknown `KV_*` variable is
 //! ignored, with a warning in the log.
 //! Whitespace, a byte order mark and quotes around a value are ignored, except in `ETCD_USERNAME`, `ETCD_PASSWORD` and `ETCD_NAMESPACE`.
+//! They also stay in `KV_DATA_DIR`, `KV_WAL_DIR` and `KV_BACKUP_STORE` if a path of that name exists.
 //!
 //! "Embedded nodes" in `docs/configuration.md` lists the variables and their defaults.
 //!

@@ -44,7 +44,7 @@ impl From<&str> for Outage {
     }
 }
 
-/// What a member [lacks](super::Error::DataMissing) of the data that it once had.
+/// The part of a member's data that is [missing](super::Error::DataMissing).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Missing {
