@@ -91,7 +91,7 @@ pub enum Error {
 
     /// The node belongs to no cluster. Either none exists yet and too few nodes are up to bootstrap one, or nodes of different clusters
     /// responded; the text names the nodes. The start can be retried.
-    Founding(String),
+    NoCluster(String),
 
     /// The shutdown timed out before the named components stopped. Everything else was closed cleanly.
     CutOff(String),
@@ -190,7 +190,7 @@ impl fmt::Display for Error {
             Error::Stopped => f.write_str("etcdserver: server stopped"),
             Error::Failed(what) | Error::DataMissing { what, .. } => f.write_str(what),
             Error::Removed => f.write_str("the member has been permanently removed from the cluster"),
-            Error::Founding(why) => write!(f, "the node belongs to no cluster yet: {why}"),
+            Error::NoCluster(why) => write!(f, "the node belongs to no cluster yet: {why}"),
             Error::CutOff(steps) => write!(f, "the shutdown timed out while waiting for {steps}"),
             Error::Ineligible { reason, what } => write!(f, "{reason}: {what}"),
             Error::Timeout => f.write_str("etcdserver: request timed out"),
@@ -315,7 +315,7 @@ impl Error {
             | Error::Locked { .. }
             | Error::DataMissing { .. }
             | Error::Failed(_)
-            | Error::Founding(_)
+            | Error::NoCluster(_)
             | Error::CutOff(_)
             | Error::InvalidRecord { .. }
             | Error::Refused { .. } => ErrorKind::Other,

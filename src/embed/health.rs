@@ -366,7 +366,7 @@ impl Checks for Report {
             }
             // The node still waits for other nodes, and belongs to no cluster.
             if !serializable && let Some(why) = self.waiting_for() {
-                return Err(Error::Founding(why));
+                return Err(Error::NoCluster(why));
             }
 
             let now = self.availability.borrow();

@@ -98,7 +98,7 @@ impl Node {
     ///
     /// # Errors
     /// After an error nothing is left running or open.
-    /// - `Founding` if no cluster was found in time. The error names the missing nodes. The call can be retried.
+    /// - `NoCluster` if no cluster was found in time. The error names the missing nodes. The call can be retried.
     /// - `Unavailable` if no other server has sent its state. The call can be retried.
     /// - `Removed` if an operator has removed the node.
     /// - `Locked`, `Format`, `Corrupt` or `DataMissing` for the data directory.

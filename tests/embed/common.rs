@@ -22,8 +22,8 @@ pub async fn refused_until(config: &EmbedConfig, wanted: &[&str]) {
     let began = Instant::now();
     loop {
         match Node::start(config.clone()).await {
-            Err(Error::Founding(why)) if wanted.iter().all(|text| why.contains(text)) => return,
-            Err(Error::Founding(why)) => assert!(began.elapsed() < TIMEOUT, "{why}, wanted all of {wanted:?}"),
+            Err(Error::NoCluster(why)) if wanted.iter().all(|text| why.contains(text)) => return,
+            Err(Error::NoCluster(why)) => assert!(began.elapsed() < TIMEOUT, "{why}, wanted all of {wanted:?}"),
             other => panic!("{other:?}"),
         }
     }

@@ -61,7 +61,7 @@ async fn node_joins_neither_of_two_clusters() {
     second.shutdown().await.unwrap();
     third.start_timeout = Duration::from_secs(6);
     match Node::start(third.clone()).await {
-        Err(Error::Founding(why)) => assert!(words.iter().all(|word| why.contains(word)), "{why}"),
+        Err(Error::NoCluster(why)) => assert!(words.iter().all(|word| why.contains(word)), "{why}"),
         other => panic!("{other:?}"),
     }
     // The stopped cluster's node is wiped, and returns as a node of the other cluster.

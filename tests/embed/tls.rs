@@ -45,7 +45,7 @@ async fn assert_bootstrap_fails(mut config: EmbedConfig, wanted: &[&[&str]]) {
     let began = Instant::now();
     loop {
         let why = match Node::start(config.clone()).await {
-            Err(err @ Error::Founding(_)) => err.to_string(),
+            Err(err @ Error::NoCluster(_)) => err.to_string(),
             // An earlier start that was cancelled may not have released its resources yet.
             Err(err @ (Error::Locked { .. } | Error::Io { .. })) => err.to_string(),
             other => panic!("{other:?}"),

@@ -47,7 +47,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Gives up when `late` is cancelled, which means that the start has to stop waiting for other nodes.
 ///
 /// # Errors
-/// `Founding` if the address was not detected in time; `Config` if the address conflicts with `JOIN` or the certificates.
+/// `NoCluster` if the address was not detected in time; `Config` if the address conflicts with `JOIN` or the certificates.
 pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: NodeId, late: &CancellationToken) -> Result<()> {
     if config.advertise_name.is_some() {
         return Ok(());
@@ -62,7 +62,7 @@ pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState
                 biased;
                 ip = resolve(&config.join, before, state.known().is_some()) => ip,
                 () = late.cancelled() => {
-                    return Err(Error::Founding("ADVERTISE_IP is not set, and no name in JOIN can be resolved yet".into()));
+                    return Err(Error::NoCluster("ADVERTISE_IP is not set, and no name in JOIN can be resolved yet".into()));
                 }
             }
         }
@@ -199,7 +199,7 @@ mod tests {
             cancel.cancel();
         });
         let waited = detect(&mut config, &unbound(), NodeId(1), &late).await;
-        assert!(matches!(waited, Err(Error::Founding(_))), "{waited:?}");
+        assert!(matches!(waited, Err(Error::NoCluster(_))), "{waited:?}");
         timer.await.unwrap();
         let own = node_info(1);
         let decision = Decision { cluster: 1, founders: vec![own.clone()] };

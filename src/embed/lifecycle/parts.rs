@@ -210,7 +210,7 @@ impl NodeParts {
     }
 
     /// Waits until the node belongs to a cluster, updates its record, and checks with the other nodes that it may start. Fails with
-    /// `Founding` if `late` is cancelled during the wait. A departure ends the wait with `Ok`, so the caller must check for one.
+    /// `NoCluster` if `late` is cancelled during the wait. A departure ends the wait with `Ok`, so the caller must check for one.
     pub async fn join(&mut self, config: &EmbedConfig, late: &CancellationToken) -> Result<()> {
         let node = &self.node;
         let mut departure = node.departure.subscribe();
@@ -552,7 +552,7 @@ async fn close_backups(backups: Option<Arc<NodeBackups>>, limit: Duration) -> bo
     tokio::time::timeout(limit, backups.close()).await.is_ok() || !was_running
 }
 
-/// Waits until the node belongs to a cluster, and returns its role and that cluster. Fails with `Founding` if `late` is cancelled first.
+/// Waits until the node belongs to a cluster, and returns its role and that cluster. Fails with `NoCluster` if `late` is cancelled first.
 /// Returns `None` if the node's directory is a copy of another node's.
 async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role, ClusterView)>> {
     let mut progress = driver.progress();
@@ -568,7 +568,7 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role
         Ok(BootstrapProgress::Copied) => Ok(None),
         Ok(BootstrapProgress::Removed) => Err(Error::Removed),
         Ok(BootstrapProgress::Failed(err)) => Err(err),
-        Ok(BootstrapProgress::Waiting(_, why)) => Err(Error::Founding(why)),
+        Ok(BootstrapProgress::Waiting(_, why)) => Err(Error::NoCluster(why)),
         Err(_) => Err(Error::Stopped),
     }
 }
