@@ -62,7 +62,7 @@ pub(crate) use self::address::{INTERNET, source_ip};
 pub use self::url::{Scheme, Url};
 pub(crate) use self::url::{parse_endpoint, parse_endpoints, parse_url, without_user};
 pub use crate::runtime::threads::ThreadHook;
-pub(crate) use backup::{BUMP_REVISION, BackupConfig, BackupLocation, InspectOptions, RestoreOptions, StoreOptions, redacted_location};
+pub(crate) use backup::{BUMP_REVISION, BackupConfig, BackupLocation, InspectOptions, RestoreOptions, redacted_location};
 #[cfg(test)]
 pub(crate) use budget::MEMORY_LIMIT_MIN;
 pub(crate) use budget::{Budget, CONNECTIONS_MAX};

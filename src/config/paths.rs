@@ -98,7 +98,7 @@ impl BackupConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::StoreOptions;
+    use crate::config::backup::StoreOptions;
 
     fn here(name: &str) -> PathBuf {
         std::env::current_dir().unwrap().join(name)

@@ -9,8 +9,8 @@ pub use crate::net::tls::fuzz::certificate_chain;
 pub use crate::state::auth::fuzz::token_parse;
 pub use crate::storage::history::fuzz::block_decode;
 
+use crate::embed::EmbedConfig;
 use crate::embed::bootstrap::state_file;
-use crate::embed::config::EmbedConfig;
 use crate::proto::{EncodedKv, leading_key};
 use crate::raft::{decode_payload, encode_payload};
 use crate::state::lease::Lease;

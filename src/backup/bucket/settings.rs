@@ -15,7 +15,8 @@ use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreScheme};
 
 use crate::backup::http::{StoreConnector, is_true};
-use crate::config::{StoreOptions, without_user};
+use crate::config::backup::StoreOptions;
+use crate::config::without_user;
 
 /// The clients of one store.
 pub(super) struct Stores {

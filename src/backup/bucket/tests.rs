@@ -1,7 +1,7 @@
 use futures_util::FutureExt;
 
 use super::*;
-use crate::config::StoreOptions;
+use crate::config::backup::StoreOptions;
 
 fn bucket(url: &str, options: &[(&str, &str)]) -> Result<Bucket> {
     let config = BackupConfig { store_options: StoreOptions::new(options.iter().copied()), ..BackupConfig::new(url) };
