@@ -36,8 +36,7 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
             let is_path = path.exists() || path.is_absolute() || path.parent().is_some_and(Path::exists);
             let shown = if is_path { path.as_path() } else { Path::new("the file") };
             let text = read_text(path, FILE_BYTES_MAX).map_err(|err| Error::io("read", shown, err).of_setting("root-password-file"))?;
-            let password = text.trim_end_matches(['\r', '\n']);
-            (password.to_owned(), format!("the password in root-password-file {}", path.display()))
+            (text.trim().to_owned(), format!("the password in root-password-file {}", path.display()))
         }
         (None, Some(Password(password))) => (password.trim_end_matches(['\r', '\n']).to_owned(), "root-password".into()),
         (None, None) => return Ok(None),

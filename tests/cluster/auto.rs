@@ -294,7 +294,7 @@ async fn only_trusted_peers_may_join() {
 async fn new_cluster_serves_no_client_before_it_has_its_root_password() {
     let mut cluster = cluster(3);
     let file = cluster.path("password");
-    fs::write(&file, format!("\u{feff}{PASSWORD}\r\n")).unwrap();
+    fs::write(&file, format!("\u{feff}{PASSWORD} \t\r\n")).unwrap();
     for member in cluster.iter_mut() {
         member.add_flag("--initial-cluster-state=new");
         member.variables.push(("ETCD_ROOT_PASSWORD_FILE", file.clone().into()));
