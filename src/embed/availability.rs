@@ -1,24 +1,8 @@
 //! Whether the store can be written and read from this node: a single signal, derived from many probes, that does not flap.
 //!
 //! Twice a second the node performs a linearizable read, which needs a quorum like a write but changes nothing, and checks the alarms. A
-//! concurrent serializable read shows whether data can be read without a quorum. A probe is *good* if a write would have succeeded, a
-//! *refusal* if writes are definitely refused, and *bad* after any other failure. [`Tracker`] derives a state from these outcomes; it takes
-//! the time as an argument, so that its rules can be tested without waiting.
-//!
-//! ```text
-//!              good                      bad                      no good one for 5 s
-//!  Starting ---------->  ReadWrite  ----------->  Degraded  ------------------------->  ReadOnly
-//!      |                     ^                        |                                    |  ^
-//!      |                     +---- 3 good in a row ---+----------- 3 good in a row --------+  |
-//!      +--------- no good one for 5 s, or a definite refusal (no space, no login, removed) ---+
-//! ```
-//!
-//! - A definite refusal causes `ReadOnly` at once, from any state.
-//! - A change of leader takes less than [`OUTAGE_TIMEOUT`], so it causes `Degraded` but never `ReadOnly`.
-//! - A flapping network keeps the state at `Degraded`: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
-//!   `ReadWrite`.
-//! - A pause of the process counts as at most a second of an outage. So one bad probe after a pause causes only `Degraded`.
-//! - Latency below the probe's timeout changes nothing; slow servers are logged.
+//! concurrent serializable read shows whether data can be read without a quorum. [`Tracker`] derives a state from the outcomes; it takes
+//! the time as an argument, so that its rules can be tested without waiting. [`Availability`] lists the rules.
 
 use std::time::{Duration, SystemTime};
 
@@ -76,7 +60,25 @@ impl std::fmt::Display for Access {
     }
 }
 
-/// Whether the store can be read and written from this node, and since when. See the [module docs](self).
+/// Whether the store can be read and written from this node, and since when.
+///
+/// The node probes the store twice a second. A probe is *good* if a write would have succeeded, a *refusal* if writes are definitely
+/// refused, and *bad* after any other failure.
+///
+/// ```text
+///              good                      bad                      no good one for 5 s
+///  Starting ---------->  ReadWrite  ----------->  Degraded  ------------------------->  ReadOnly
+///      |                     ^                        |                                    |  ^
+///      |                     +---- 3 good in a row ---+----------- 3 good in a row --------+  |
+///      +--------- no good one for 5 s, or a definite refusal (no space, no login, removed) ---+
+/// ```
+///
+/// - A definite refusal causes `ReadOnly` at once, from any state.
+/// - A change of leader takes less than 5 s, so it causes `Degraded` but never `ReadOnly`.
+/// - A flapping network keeps the state at `Degraded`: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
+///   `ReadWrite`.
+/// - A pause of the process counts as at most a second of an outage. So one bad probe after a pause causes only `Degraded`.
+/// - Latency below the probe's timeout changes nothing; slow servers are logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Availability {

@@ -1,27 +1,5 @@
 //! The configuration of a node: one typed [`EmbedConfig`], from the environment, a file or a program.
 //!
-//! ```
-//! use quorate::embed::{Backend, EmbedConfig};
-//!
-//! let vars = [("JOIN", "10.0.0.1,10.0.0.2,10.0.0.3"), ("ADVERTISE_IP", "10.0.0.2"), ("HOSTNAME", "node-2"), ("KV_PLAINTEXT", "true")];
-//! let config = EmbedConfig::from_vars(vars.map(|(name, value)| (name.into(), value.into())))?;
-//! assert_eq!((config.backend, config.founders()), (Backend::Embedded, 3));
-//! assert_eq!(config.join, ["10.0.0.1:5707", "10.0.0.2:5707", "10.0.0.3:5707"]);
-//!
-//! let error = EmbedConfig::from_vars([("KV_BACKEND".into(), "zookeeper".into())]).unwrap_err().to_string();
-//! assert!(error.contains("KV_BACKEND is \"zookeeper\""), "{error}");
-//! # Ok::<(), quorate::Error>(())
-//! ```
-//!
-//! # Names
-//! A variable and a key of the file have the same name: `KV_DATA_DIR` is `kv-data-dir` in the file. `KV_CONFIG_FILE` names the file. A
-//! variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error. An unknown `KV_*` variable is
-//! ignored, with a warning in the log.
-//! Whitespace, a byte order mark and quotes around a value are ignored, except in `ETCD_USERNAME`, `ETCD_PASSWORD` and `ETCD_NAMESPACE`.
-//! They also stay in `KV_DATA_DIR`, `KV_WAL_DIR` and `KV_BACKUP_STORE` if a path of that name exists.
-//!
-//! "Embedded nodes" in `docs/configuration.md` lists the variables and their defaults.
-//!
 //! # Invariants
 //! - Every error names the setting, its value, and the valid values. The value of a secret never appears in errors or in `Debug` output.
 //! - A validated configuration has a `JOIN` list of distinct `host:port`. Either its entries and this node's address are all on loopback,
@@ -115,7 +93,29 @@ pub enum TlsMode {
     Required,
 }
 
-/// The configuration of a node. It is read from [variables](self#names), or a program sets the fields directly.
+/// The configuration of a node. It is read from [variables](#names), or a program sets the fields directly.
+///
+/// ```
+/// use quorate::embed::{Backend, EmbedConfig};
+///
+/// let vars = [("JOIN", "10.0.0.1,10.0.0.2,10.0.0.3"), ("ADVERTISE_IP", "10.0.0.2"), ("HOSTNAME", "node-2"), ("KV_PLAINTEXT", "true")];
+/// let config = EmbedConfig::from_vars(vars.map(|(name, value)| (name.into(), value.into())))?;
+/// assert_eq!((config.backend, config.founders()), (Backend::Embedded, 3));
+/// assert_eq!(config.join, ["10.0.0.1:5707", "10.0.0.2:5707", "10.0.0.3:5707"]);
+///
+/// let error = EmbedConfig::from_vars([("KV_BACKEND".into(), "zookeeper".into())]).unwrap_err().to_string();
+/// assert!(error.contains("KV_BACKEND is \"zookeeper\""), "{error}");
+/// # Ok::<(), quorate::Error>(())
+/// ```
+///
+/// # Names
+/// A variable and a key of the file have the same name: `KV_DATA_DIR` is `kv-data-dir` in the file. `KV_CONFIG_FILE` names the file. A
+/// variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error. An unknown `KV_*` variable is
+/// ignored, with a warning in the log.
+/// Whitespace, a byte order mark and quotes around a value are ignored, except in `ETCD_USERNAME`, `ETCD_PASSWORD` and `ETCD_NAMESPACE`.
+/// They also stay in `KV_DATA_DIR`, `KV_WAL_DIR` and `KV_BACKUP_STORE` if a path of that name exists.
+///
+/// "Embedded nodes" in `docs/configuration.md` lists the variables and their defaults.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct EmbedConfig {
@@ -169,10 +169,10 @@ pub struct EmbedConfig {
     /// How long [`Node::start`](super::Node::start) may wait for other nodes.
     pub start_timeout: Duration,
     /// How long a promoted node may take to start as a server, or may make no progress, before it reverts to a client; see
-    /// [`membership`](super::membership). The leader's value applies.
+    /// [changing the servers](super#changing-the-servers). The leader's value applies.
     pub promote_timeout: Duration,
-    /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). If `None`, servers
-    /// are replaced only by operators. Three minutes is a good value. Less than 30 s is only for tests, because a server
+    /// How long a server may be silent before a client replaces it automatically; see [changing the servers](super#changing-the-servers).
+    /// If `None`, servers are replaced only by operators. Three minutes is a good value. Less than 30 s is only for tests, because a server
     /// that restarts would be replaced.
     ///
     /// Set it on all nodes. On a server it sets the delay while that server leads. On a client it gives consent to an automatic promotion:

@@ -298,8 +298,8 @@ impl Node {
         self.relays.promoted.subscribe()
     }
 
-    /// Promotes clients to servers, so that there are three or five: see [`membership`](super::membership). The clients are named by
-    /// address, `host[:port]`.
+    /// Promotes clients to servers, so that there are three or five: see [changing the servers](super#changing-the-servers). The clients
+    /// are named by address, `host[:port]`.
     ///
     /// Returns when the change is in the servers' log. The nodes become servers when they restart, and start voting once all of them have
     /// the data.

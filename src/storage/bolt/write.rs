@@ -13,7 +13,7 @@
 //!
 //! ```text
 //! let mut writer = BoltWriter::new([BucketSize { entries: 1, bytes: 9, longest_key: 4 }]);
-//! writer.key(b"name").put(b"value");
+//! writer.put(b"name", b"value");
 //! writer.finish_bucket("key");
 //! while !writer.finish_step(1 << 20)? { send(writer.take(1 << 20)) }
 //! while writer.written() > 0 { send(writer.take(1 << 20)) }
