@@ -430,7 +430,7 @@ mod tests {
         assert!(refusal.ends_with(&format!("{} bytes of free space are needed", (2 << 60) + OVERHEAD_BYTES)), "{refusal}");
         put(member).await.unwrap();
 
-        // The size is not known yet.
+        // A source whose state is in memory reports no size.
         member.repair.check_room(&source(0)).await.unwrap();
         server.shutdown().await.unwrap();
     }

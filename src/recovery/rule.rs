@@ -92,9 +92,8 @@ pub(crate) struct Meeting {
 
 impl Meeting {
     pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
-        // `other.has_quorum` means that the server has a leader. Without a leader, trust `has_majority` only if `voters` is set: a client
-        // sends no voters, and its copy of the summary may be outdated.
-        let has_majority = !other.voters.is_empty() && other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
+        // `other.has_quorum` means that the server has a leader.
+        let has_majority = other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
         Meeting { other_is_running: other.has_quorum || has_majority, are_listed_together, ..Meeting::default() }
     }
 }

@@ -1,6 +1,5 @@
 //! `quorate node`: lists and changes the nodes of a cluster in embedded mode.
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -111,7 +110,8 @@ async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
         }
         NodeCommand::Drain(name) => admin.drain(&name).await.map(|()| format!("{name} is a client, and is not promoted until it restarts")),
         NodeCommand::IssueCredentials { dir, options } => {
-            admin.issue_credentials(&dir, &options).await.map(|id| describe_written(&dir, &id))
+            let id = admin.issue_credentials(&dir, &options).await?;
+            Ok(format!("wrote ca.crt, client.crt and client.key to {}\n`quorate node revoke {id}` revokes them", dir.display()))
         }
         NodeCommand::ListCredentials { json: true } => {
             Ok(admin.credentials().await?.iter().map(credentials_to_json).collect::<serde_json::Value>().to_string())
@@ -178,10 +178,6 @@ fn node_row(node: &NodeSummary, has_leader: bool) -> [String; 9] {
     let contact = node.last_contact.map_or_else(|| "never".into(), |ago| format!("{}s ago", ago.as_secs()));
     let eligible = if node.is_eligible { "yes" } else { "no" };
     [&node.name, role, eligible, &node.zone, &node.address, &node.version, &contact, &member, &node.id].map(String::from)
-}
-
-fn describe_written(dir: &Path, id: &str) -> String {
-    format!("wrote ca.crt, client.crt and client.key to {}\n`quorate node revoke {id}` revokes them", dir.display())
 }
 
 fn credentials_to_json(credentials: &CredentialsSummary) -> serde_json::Value {

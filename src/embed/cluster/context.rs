@@ -345,7 +345,7 @@ impl NodeContext {
             return arbiter.profile();
         }
 
-        let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.profile.is_some());
+        let servers = self.roster.select(|contact| contact.report.member != 0);
         // Prefer a server that was heard from recently, then one with a quorum, then the one heard from last.
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
             // Relay only the lasting facts, and never a quorum, which the server may have lost by now.

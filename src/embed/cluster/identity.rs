@@ -70,8 +70,7 @@ impl<'a> Run<'a> {
 
     /// Whether these are different runs of one node.
     pub fn is_twin_of(self, other: Run<'_>) -> bool {
-        let differs = self.session != other.session || host_port(&self.who.peer_url) != host_port(&other.who.peer_url);
-        self.who.node == other.who.node && differs && !has_planted_bug(Fault::CopiesAccepted)
+        self.who.node == other.who.node && self.session != other.session && !has_planted_bug(Fault::CopiesAccepted)
     }
 }
 
@@ -222,7 +221,6 @@ mod tests {
         let run = Run { who: &node_info(1), session: 5 };
         assert!(!run.is_twin_of(run));
         assert!(run.is_twin_of(Run { session: 6, ..run }));
-        assert!(run.is_twin_of(Run { who: &moved(1), ..run }));
         assert!(!run.is_twin_of(Run { who: &node_info(2), session: 6 }));
     }
 }

@@ -26,8 +26,7 @@ pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut R
     loop {
         let servers = node.known().ok_or(Error::Stopped)?.servers;
         let digest = node.record.digest();
-        // A server whose release predates cluster records has nothing to store.
-        let has_stored = |contact: Contact| digest.is_reported(&contact.report) || contact.report.version.is_empty();
+        let has_stored = |contact: Contact| digest.is_reported(&contact.report);
         let stored = servers.iter().filter(|server| server.node == node.me().node || node.roster.get(server.node).is_some_and(has_stored));
         if 2 * stored.count() > servers.len() {
             return Ok(());

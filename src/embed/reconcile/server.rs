@@ -199,9 +199,6 @@ impl ServerCluster<'_> {
         }
 
         let mut contacts = node.roster.select(|contact| contact.report.member == 0 && contact.is_recent());
-        // A member id of 0 marks a client. But early releases, whose `version` is empty, report 0 on servers too, so leave out their nodes
-        // that are known to be servers.
-        contacts.retain(|contact| !contact.report.version.is_empty() || !node.is_server(contact.who.node));
         contacts.retain(|contact| !node.is_removed(contact.who.node) && node.dialer.can_dial(&contact.who.peer_url));
         let clients = contacts.into_iter().map(|contact| ObservedClient {
             placement: Placement::from(&contact.report),

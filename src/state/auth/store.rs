@@ -184,7 +184,7 @@ impl AuthStore {
     /// The whole store, in its stored form.
     pub fn metas(&self) -> impl Iterator<Item = StoredPair> {
         let enabled = self.is_enabled.then(|| (META_ENABLED.to_vec(), Bytes::new()));
-        let revision = (!self.is_unused()).then(|| [self.stored_revision(), (META_FENCE.to_vec(), Bytes::new())]);
+        let revision = (self.revision != FIRST_REVISION).then(|| [self.stored_revision(), (META_FENCE.to_vec(), Bytes::new())]);
         let users = self.users.iter().flat_map(|(name, user)| in_parts(&stored_name(META_USER, name), user, 0));
         let roles = self.roles.iter().flat_map(|(name, role)| in_parts(&stored_name(META_ROLE, name), role, 0));
         // With an `old_len` of 0, `in_parts` yields no deletions, so this only unwraps the values.
@@ -239,11 +239,6 @@ impl AuthStore {
     /// The auth revision, which increases with each change except the enabling of authentication.
     pub fn revision(&self) -> u64 {
         self.revision
-    }
-
-    /// Whether no auth change has ever been applied.
-    pub fn is_unused(&self) -> bool {
-        self.revision == FIRST_REVISION
     }
 
     pub fn user(&self, name: &str) -> Option<&User> {

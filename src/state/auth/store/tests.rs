@@ -66,7 +66,7 @@ fn leases(keys: &[&'static str]) -> Lessor {
 #[test]
 fn root_user_is_required_and_protected() {
     let mut store = AuthStore::default();
-    assert_eq!((store.revision(), store.is_unused()), (1, true));
+    assert_eq!(store.revision(), 1);
     assert_eq!(store.change(&ENABLE), Err(ApplyError::RootUserNotExist));
     changed(&mut store, &[add_user("root")]);
     assert_eq!(store.change(&ENABLE), Err(ApplyError::RootRoleNotExist));
