@@ -5,29 +5,22 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use harness::eventually;
 use harness::gate::Gate;
+use quorate::Client;
 use quorate::client::{RemoteOptions, WatchMessage};
 use quorate::proto::etcdserverpb::{PutRequest, TxnRequest, WatchCreateRequest};
-use quorate::{Client, Server};
 
 use crate::{TIMEOUT, put, start_member, with_client_port, within};
-
-/// The value of the first series whose line contains `name`.
-fn metric(server: &Server, name: &str) -> u64 {
-    let text = server.metrics().text();
-    let line = text.lines().find(|line| !line.starts_with('#') && line.contains(name));
-    line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse().unwrap())
-}
 
 #[tokio::test]
 async fn watches_share_a_stream_and_resume_with_one_check() {
     const WATCHES: usize = 100;
-    const RANGES: &str = r#"grpc_server_started_total{grpc_method="Range""#;
+    const RANGES: &str = r#"grpc_server_started_total{grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
     let (_dir, server) = start_member(with_client_port).await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let client = Client::remote(gate.url(), RemoteOptions::default()).unwrap();
     let mut watchers: Vec<_> = (0..WATCHES).map(|number| client.key(number.to_string()).watch().unwrap()).collect();
     within(try_join_all(watchers.iter_mut().map(|watcher| watcher.started()))).await.unwrap();
-    assert_eq!(metric(&server, "etcd_debugging_mvcc_watch_stream_total"), 1);
+    assert_eq!(harness::metric(&server.metrics().text(), "etcd_debugging_mvcc_watch_stream_total"), 1);
     let write_all = (0..WATCHES).fold(TxnRequest::new(), |txn, number| txn.then(PutRequest::new(number.to_string(), "")));
     for _ in 0..2 {
         gate.cut().await;
@@ -38,10 +31,12 @@ async fn watches_share_a_stream_and_resume_with_one_check() {
         }
     }
     // A slow machine may add a few probes of the member.
-    let ranges = metric(&server, RANGES);
+    let ranges = harness::metric(&server.metrics().text(), RANGES);
     assert!((2..WATCHES as u64 / 4).contains(&ranges), "{ranges} reads");
     drop(watchers);
-    let is_closed = async || (metric(&server, "etcd_debugging_mvcc_watch_stream_total") == 0).then_some(()).ok_or("it is open");
+    let is_closed = async || {
+        (harness::metric(&server.metrics().text(), "etcd_debugging_mvcc_watch_stream_total") == 0).then_some(()).ok_or("it is open")
+    };
     eventually("the stream is closed", TIMEOUT, is_closed).await;
 }
 

@@ -27,9 +27,7 @@ pub fn to<T>(server: &Server, message: T) -> tonic::Request<T> {
 
 /// The value of a metric.
 pub fn metric(server: &Server, name: &str) -> u64 {
-    let text = server.metrics().text();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+    harness::metric(&server.metrics().text(), name)
 }
 
 /// Waits until the members with these names have purged their logs up to and including the entry at `index`.
