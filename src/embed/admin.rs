@@ -34,7 +34,7 @@ use crate::config::{INTERNET, source_ip};
 use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_embedded};
 use crate::error::{Error, Outage, Result};
 use crate::member::membership::promotion::{ineligible, reason};
-use crate::net::peer::release::TooOld;
+use crate::net::peer::release::{self, TooOld};
 use crate::net::tls::NodeKey;
 use crate::proto::bootstrap::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
@@ -127,7 +127,7 @@ enum Request {
 /// A client for operators' requests. It finds a server through the nodes in `JOIN`, or else through the node on this machine.
 ///
 /// All calls fail with `Unavailable` if no server answers, and with `Ineligible` if the request is refused: see
-/// [`membership`](super::membership) for the reasons.
+/// [`Error::Ineligible`] for the reasons.
 pub struct Admin {
     dialer: Dialer,
     /// The peer URLs at which the search for a server begins: normally the entries of `JOIN`.
@@ -435,7 +435,10 @@ fn first_pending(nodes: &[ListedNode]) -> Option<String> {
     if !nodes.iter().any(|listed| listed.is_member) {
         return Some("a server does not know the members yet".into());
     }
-    nodes.iter().find_map(pending)
+    // The other servers count a server that is too old as down, so look for one first.
+    let refusal =
+        |listed: &ListedNode| release::check(format_args!("server {}", listed.who.as_ref()?.name), &listed.report.as_ref()?.version).err();
+    nodes.iter().filter(|listed| listed.is_member).find_map(refusal).map(|old| old.to_string()).or_else(|| nodes.iter().find_map(pending))
 }
 
 /// The reason why a listed server keeps the cluster from being redundant. `None` if there is no such reason, or the node is a client.

@@ -3,6 +3,7 @@
 
 mod auth;
 mod member;
+mod refusal;
 mod samples;
 mod surface;
 mod upgrade;

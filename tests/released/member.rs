@@ -92,3 +92,44 @@ impl Drop for Member {
         }
     }
 }
+
+/// Embedded nodes at consecutive addresses. `JOIN` lists the first `servers` of them.
+pub struct Fleet<'a> {
+    pub dir: &'a Path,
+    /// The first three numbers of the addresses.
+    pub subnet: &'a str,
+    pub servers: usize,
+}
+
+impl Fleet<'_> {
+    pub fn data_dir(&self, at: usize) -> PathBuf {
+        self.dir.join(format!("node-{at}"))
+    }
+
+    pub fn log(&self, at: usize) -> PathBuf {
+        self.data_dir(at).with_extension("log")
+    }
+
+    pub fn variables(&self, at: usize) -> Vec<(&'static str, String)> {
+        let join: Vec<String> = (0..self.servers).map(|at| format!("{}:2380", self.ip(at))).collect();
+        vec![
+            ("JOIN", join.join(",")),
+            ("ADVERTISE_IP", self.ip(at)),
+            ("HOSTNAME", format!("node-{at}")),
+            ("KV_CLIENT_PORT", "2379".into()),
+            ("KV_PEER_PORT", "2380".into()),
+            ("KV_SERVERS", self.servers.to_string()),
+            ("KV_TOKEN", "a secret".into()),
+            ("KV_DATA_DIR", self.data_dir(at).display().to_string()),
+        ]
+    }
+
+    pub fn start(&self, program: &Path, at: usize, more: &[(&'static str, String)]) -> Member {
+        let variables = [&self.variables(at), more].concat();
+        Member::spawn(program, &["embed".into()], &variables, &format!("http://{}:2379", self.ip(at)), self.log(at))
+    }
+
+    fn ip(&self, at: usize) -> String {
+        format!("{}.{}", self.subnet, at + 1)
+    }
+}

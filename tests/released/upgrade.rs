@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use quorate::backup::{BackupConfig, Listing};
 use quorate::internals::storage::wal;
 
-use crate::member::{Member, WAIT_TIMEOUT, current, released};
+use crate::member::{Fleet, Member, WAIT_TIMEOUT, current, released};
 use crate::samples::restore_with;
 use harness::{Clients, pb};
 
@@ -69,24 +69,9 @@ async fn three_nodes() {
     let subnet = "127.83.2";
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
     let store = Store::create(dir.path(), subnet);
-    let start = |program: &Path, at: usize| {
-        let ip = |at: usize| format!("{subnet}.{}", at + 1);
-        let join: Vec<String> = (0..3).map(|at| format!("{}:2380", ip(at))).collect();
-        let variables = [
-            ("JOIN", join.join(",")),
-            ("ADVERTISE_IP", ip(at)),
-            ("HOSTNAME", format!("node-{at}")),
-            ("KV_CLIENT_PORT", "2379".into()),
-            ("KV_PEER_PORT", "2380".into()),
-            ("KV_SERVERS", "3".into()),
-            ("KV_TOKEN", "a secret".into()),
-            ("KV_DATA_DIR", dir.path().join(format!("node-{at}")).display().to_string()),
-            ("KV_BACKUP_STORE", store.dir.display().to_string()),
-            ("KV_BACKUP_CONTINUOUS", "500ms".into()),
-        ];
-        let url = format!("http://{}:2379", ip(at));
-        Member::spawn(program, &["embed".into()], &variables, &url, dir.path().join(format!("node-{at}.log")))
-    };
+    let backups = [("KV_BACKUP_STORE", store.dir.display().to_string()), ("KV_BACKUP_CONTINUOUS", "500ms".into())];
+    let fleet = Fleet { dir: dir.path(), subnet, servers: 3 };
+    let start = |program: &Path, at: usize| fleet.start(program, at, &backups);
     upgrade(&released(), start, Steps { store: Some(&store), ..Steps::default() }).await;
 }
 

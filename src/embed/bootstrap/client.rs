@@ -73,7 +73,7 @@ impl Dialer {
     pub fn client(&self, url: String) -> NodeClient {
         let seen = Arc::default();
         let channel = self.channel(&seen);
-        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, uses_previous_token: false }
+        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, uses_previous_token: false, reads_old_nodes: false }
     }
 
     /// A channel that is not connected yet. With the cluster's own CA, it accepts any node's certificate, and stores that node in `seen`.
@@ -124,11 +124,17 @@ pub(crate) struct NodeClient {
     is_identified: bool,
     /// Whether the previous token seals the requests, instead of the current one.
     uses_previous_token: bool,
+    reads_old_nodes: bool,
 }
 
 impl NodeClient {
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// Makes this client accept responses from a [release] that is too old.
+    pub fn reading_old_nodes(self) -> NodeClient {
+        NodeClient { reads_old_nodes: true, ..self }
     }
 
     /// Drops this handle's connection. The next request opens another.
@@ -194,7 +200,9 @@ impl NodeClient {
         }
 
         // The bootstrap still learns of the cluster of an old node, or it might create a second one.
-        if let NodeResponse::Present { who, .. } = &response {
+        if let NodeResponse::Present { who, .. } = &response
+            && !self.reads_old_nodes
+        {
             check_release(who, extension.report.as_ref())?;
         }
 

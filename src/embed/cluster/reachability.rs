@@ -3,6 +3,7 @@
 //! - whether the servers refuse this node's token, or one of them runs a release that is too old;
 //! - by how much to slow the polls in a large cluster.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ pub(in crate::embed) struct Reachability {
     join_vacant_since: Mutex<Option<Instant>>,
     /// The servers that refuse this node's token, if they are a majority of the servers that answer.
     refusing_servers: Mutex<Vec<String>>,
-    old_server: Mutex<Option<TooOld>>,
+    /// The refusals of the servers whose release is too old, by peer URL.
+    old_servers: Mutex<BTreeMap<String, TooOld>>,
     slowdown: Mutex<Slowdown>,
 }
 
@@ -50,12 +52,17 @@ impl Reachability {
             .then(|| format!("the servers at {urls} refuse this node's KV_TOKEN; restart it with the cluster's current token"))
     }
 
-    pub fn set_old_server(&self, refusal: Option<TooOld>) {
-        *lock(&self.old_server) = refusal;
+    pub fn set_old_servers(&self, refusals: BTreeMap<String, TooOld>) {
+        *lock(&self.old_servers) = refusals;
+    }
+
+    /// The release of the server at this peer URL, if it is too old.
+    pub fn old_release(&self, url: &str) -> Option<String> {
+        lock(&self.old_servers).get(url)?.release.clone()
     }
 
     pub fn release_warning(&self) -> Option<String> {
-        lock(&self.old_server).as_ref().map(ToString::to_string)
+        lock(&self.old_servers).values().next().map(ToString::to_string)
     }
 
     pub fn slowdown(&self) -> Slowdown {

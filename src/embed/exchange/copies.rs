@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::embed::bootstrap::client::check_release;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{self, Accused, Run};
@@ -54,20 +55,24 @@ pub(in crate::embed) struct Identified {
     pub report: Report,
 }
 
-/// Asks the node at a URL who it is, without announcing this node. `None` if it is silent, too old, or has no cluster.
-pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<Identified> {
-    try_identify(node, url).await?.ok()
+impl Identified {
+    /// Fails if the node's release is too old. Its profile may then have another meaning, and must not be used.
+    pub(super) fn check_release(&self) -> Result<(), TooOld> {
+        check_release(&self.who, Some(&self.report)).map(drop)
+    }
 }
 
-/// As [`identify`], but tells a node that is too old from a silent one.
-pub(super) async fn try_identify(node: &NodeContext, url: &str) -> Option<Result<Identified, TooOld>> {
-    let mut client = node.client(url.to_owned());
-    let reply = match timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()? {
-        Ok(reply) => reply,
-        Err(status) => return TooOld::of(&status).cloned().map(Err),
-    };
+/// Asks the node at a URL who it is, without announcing this node. `None` if it is silent, too old, or has no cluster.
+pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<Identified> {
+    identify_any(node, url).await.filter(|found| found.check_release().is_ok())
+}
+
+/// As [`identify`], for a node of any release that sends a report.
+pub(super) async fn identify_any(node: &NodeContext, url: &str) -> Option<Identified> {
+    let mut client = node.client(url.to_owned()).reading_old_nodes();
+    let reply = timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()?.ok()?;
     let NodeResponse::Present { who, known, .. } = reply.response else { return None };
-    Some(Ok(Identified { who, view: known, report: reply.extension.report? }))
+    Some(Identified { who, view: known, report: reply.extension.report? })
 }
 
 /// The URL of another process with the sender's id, if one still runs where that node was last known.
@@ -96,7 +101,7 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
 
 /// The node at a URL, if it is another run of the same node.
 pub(super) async fn twin_at(node: &NodeContext, url: &str, run: Run<'_>) -> Option<NodeInfo> {
-    let Identified { who, report, .. } = identify(node, url).await?;
+    let Identified { who, report, .. } = identify_any(node, url).await?;
     Run::new(&who, &report).is_twin_of(run).then_some(who)
 }
 

@@ -4,8 +4,7 @@
 //! 2. [`other_successor`] finds another cluster for a node that cannot reach the successor that it was told to join.
 //! 3. [`run`], once the node has its cluster, finds out whether a server's directory is outdated, or a copy of another node's.
 //!
-//! The first and the third check return no result. If the node has to leave its role, the code that handles another node's answer records a
-//! *departure*.
+//! If the node has to leave its role, the code that handles another node's answer records a *departure*.
 //!
 //! In [`run`], two kinds of server get the full check, which polls the other servers and `JOIN`:
 //! - A server that may run on a copied directory, because its address has changed, or another process with its id answers at its own URL.
@@ -27,16 +26,16 @@ use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copies::{HOLDER_TIMEOUT, Identified, identify, try_identify, twin_at};
+use super::copies::{HOLDER_TIMEOUT, Identified, identify, twin_at};
 use super::foreign::{adopt_verdicts, apply_rule};
-use super::{absorb, announcement};
+use super::{absorb, announcement, old_nodes};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, Role};
 use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
-use crate::net::peer::release::TooOld;
+use crate::error::{Error, Outage, Result};
 use crate::proto::node::Report;
 use crate::proto::recovery::ServerProfile;
 use crate::raft::timeline::forks::ForkKind;
@@ -55,7 +54,10 @@ const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
 /// Records a departure if this node runs on a copied directory, and stores any newer view of the servers. `is_restart` says that the node
 /// already belonged to its cluster when it opened its directory.
-pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
+///
+/// # Errors
+/// `Unavailable` if a node that is too old to be a peer shows that this server is outdated.
+pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) -> Result<()> {
     // This node's URL may lead to another machine if it has a DNS name or a forwarded address. Check whether a *twin* answers there: a
     // process with this node's id but another `session`, which is random for each start. `set_url_taken` then sets `is_checking`.
     let is_indirect = config.advertise_name.is_some() || config.listen_ip.is_some();
@@ -64,7 +66,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         node.identity.set_url_taken();
     }
 
-    let Some(known) = node.known() else { return };
+    let Some(known) = node.known() else { return Ok(()) };
     let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
     // `wait` is how long addresses that do not answer are retried. It is zero unless this server may run on a copied directory, or is the
     // sole server and can be reached from other machines.
@@ -101,7 +103,13 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     // because its decision takes effect in other ways: it records a departure, or marks the cluster as abandoned. The server of an
     // abandoned cluster fails to start.
     match node.recovery.arbiter().filter(|_| is_restart && is_server) {
-        Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
+        Some(arbiter) => {
+            let decide = arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers);
+            let check_old = timeout(SUCCESSOR_TIMEOUT, old_nodes::check_server(node, &known, known_urls(node, &known)));
+            if let (_, Ok(Err(refusal))) = join(decide, check_old).await {
+                return Err(Error::Unavailable(Outage::OldRelease(format!("another node knows of newer data, but {refusal}"))));
+            }
+        }
         None => drop(peers.await),
     }
 
@@ -110,6 +118,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }
+    Ok(())
 }
 
 /// The peer URLs of the servers and of `JOIN`.
@@ -176,7 +185,8 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
             if arbiter.profile().log_summary.is_some_and(|own| own.forks.iter().any(|fork| fork.kind() == ForkKind::Rollback)) {
                 arbiter.check_rollback(&former_servers(node, &known).await, Subject::Node).await;
             }
-            let (peers, too_old) = join(meet_others(node, &known), old_node(node, &known)).await;
+            let urls = former_urls(node, &known).await;
+            let (peers, too_old) = join(meet_others(node, &known), old_nodes::find(node, urls)).await;
             Peers { too_old: too_old.map(|refusal| refusal.to_string()), ..peers }
         };
         let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { return };
@@ -195,13 +205,6 @@ async fn former_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String
     let mut urls = known_urls(node, known);
     urls.extend(node.recovery.rebuilder.sources.former_voter_urls().await);
     urls
-}
-
-/// The refusal of a node at those addresses whose release is too old.
-async fn old_node(node: &NodeContext, known: &ClusterView) -> Option<TooOld> {
-    let urls = former_urls(node, known).await;
-    let answers = join_all(urls.iter().filter(|url| **url != node.me().peer_url).map(|url| try_identify(node, url))).await;
-    answers.into_iter().flatten().find_map(Result::err)
 }
 
 /// The profiles of the servers that a restored node can find. The servers may all be outside `JOIN` by now. So the node also asks the

@@ -27,7 +27,7 @@ use crate::member::membership::promotion::{ineligible, reason};
 use crate::net::tls::NodeIdentity;
 use crate::proto::bootstrap::OrderFailure;
 use crate::proto::node::command::Kind;
-use crate::proto::node::{Command, ListedNode, Outcome, Record};
+use crate::proto::node::{Command, ListedNode, Outcome, Record, Report};
 
 /// The number of clients that a drain tries before it fails.
 const DRAIN_ATTEMPTS: usize = 4;
@@ -104,15 +104,16 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
         // A report names the member that its node runs. Ignore the report of a voter's node if it names another member, or none: the node
         // has started from an older copy of its disk, and does not run this voter. A mismatch means nothing for a learner, whose node may
-        // still be a client, or for early releases, which report neither a `version` nor a member id.
-        let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
+        // still be a client.
+        let contact = contact.filter(|contact| contact.report.member == id || !info.votes);
 
         // The entry for a member without a usable contact.
         let silent = || {
             let url = info.member.peer_urls.first().cloned().unwrap_or_default();
             let unknown = NodeInfo { node: node_id, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
             let who = known.servers.iter().find(|server| server.node == node_id).unwrap_or(&unknown);
-            ListedNode { who: Some(wire::node_to(who)), ..ListedNode::default() }
+            let report = node.reachability.old_release(&who.peer_url).map(|version| Report { version, ..Report::default() });
+            ListedNode { who: Some(wire::node_to(who)), report, ..ListedNode::default() }
         };
         let is_leader = member.leadership.has_leader() && member.leadership.leader() == id;
         nodes.push(ListedNode { member: id, is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });

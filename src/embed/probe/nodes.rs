@@ -246,6 +246,11 @@ impl PeerTable {
         if refusing.len() > accepting { refusing } else { Vec::new() }
     }
 
+    /// The refusals of the servers whose release is too old, by peer URL.
+    fn old_servers(&self, known: &ClusterView) -> BTreeMap<String, TooOld> {
+        known.servers.iter().filter_map(|server| Some((server.peer_url.clone(), self.0.get(&server.peer_url)?.too_old.clone()?))).collect()
+    }
+
     /// Records the outcome of a poll, unless the address was forgotten meanwhile.
     fn note(&mut self, url: &str, reply: Result<Reply, Status>, now: Instant) {
         let Some(entry) = self.0.get_mut(url) else { return };
@@ -329,7 +334,7 @@ impl NodeProber {
                 let schedule = self.schedule(node, config, &known, &table, began.elapsed());
                 let join = node.join_urls();
                 node.reachability.set_join_vacant(table.is_vacant(&join, cluster, me));
-                node.reachability.set_old_server(known.servers.iter().find_map(|server| table.0.get(&server.peer_url)?.too_old.clone()));
+                node.reachability.set_old_servers(table.old_servers(&known));
                 node.reachability.set_refusing_servers(table.refusing_servers(&known));
 
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);

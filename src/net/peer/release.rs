@@ -37,18 +37,20 @@ const VERSION_BYTES_MAX: usize = 4096;
 /// The refusal of a peer.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{peer} runs {release}, which is too old for a rolling upgrade to {}: stop all members for the upgrade, or go through {OLDEST}",
+    "{peer} runs {}, which is too old for a rolling upgrade to {}: stop all members for the upgrade, or go through {OLDEST}",
+    .release.as_ref().map_or(format!("a release before {OLDEST}"), |release| format!("quorate {release}")),
     env!("CARGO_PKG_VERSION")
 )]
 pub(crate) struct TooOld {
     peer: String,
-    release: String,
+    /// The release that the peer has named.
+    pub release: Option<String>,
 }
 
 impl TooOld {
     /// For a peer whose message lacks a field that the oldest supported release always sends.
     pub fn unnamed(peer: impl Display) -> TooOld {
-        TooOld { peer: peer.to_string(), release: format!("a release before {OLDEST}") }
+        TooOld { peer: peer.to_string(), release: None }
     }
 
     /// The refusal behind a status that this process has created.
@@ -69,7 +71,7 @@ impl From<TooOld> for Status {
 pub(crate) fn check(peer: impl Display, release: &str) -> Result<(), TooOld> {
     let numbers = |release: &str| release.split('.').map(str::parse).collect::<Result<Vec<u32>, _>>().ok();
     if numbers(release).is_some() && numbers(release) < numbers(OLDEST) {
-        return Err(TooOld { peer: peer.to_string(), release: format!("quorate {release}") });
+        return Err(TooOld { peer: peer.to_string(), release: Some(release.into()) });
     }
     Ok(())
 }

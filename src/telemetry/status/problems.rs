@@ -419,7 +419,8 @@ impl Status {
                 "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
                  `quorate backup check STORE`, which tells what prevents the restore (docs/recovery.md)."
             } else {
-                "Start the missing nodes. All need the same `JOIN` and the same token or CA, and must be able to reach each other's peer port."
+                "If the reason says what to do, do that. Otherwise start the missing nodes. All need the same `JOIN` and the same token or \
+                 CA, and must be able to reach each other's peer port."
             };
             return Some(critical("starting", "This node is waiting for its cluster", format!("Reason: {reason}."), action));
         }
@@ -431,8 +432,9 @@ impl Status {
                     false => "",
                 };
                 format!(
-                    "Start all members of `--initial-cluster`, and check that they reach each other's peer ports{store}. If the others' \
-                     data is lost for good, `quorate cluster recover` shows what is left (docs/recovery.md)."
+                    "If the reason says what to do, do that. Otherwise start all members of `--initial-cluster`, and check that they \
+                     reach each other's peer ports{store}. If the others' data is lost for good, `quorate cluster recover` shows what \
+                     is left (docs/recovery.md)."
                 )
             } else {
                 "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md).".into()
