@@ -36,7 +36,7 @@ use crate::raft::timeline::forks;
 
 pub(super) mod copies;
 mod foreign;
-mod old_nodes;
+pub(super) mod old_nodes;
 pub(super) mod start_check;
 
 /// The relation of a message's sender to this node.

@@ -44,7 +44,7 @@ use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::{state_file, wire};
 use super::config::{Backend, EmbedConfig};
-use super::exchange::start_check;
+use super::exchange::{old_nodes, start_check};
 use super::probe::nodes::NodeProber;
 use super::recovery::rebuild;
 use super::recovery::self_restore::SelfRestore;
@@ -381,17 +381,21 @@ impl Supervisor<'_> {
             self.health_port = health::open(config.listening_ip()?, &config, &outputs.report).await?;
         }
 
-        // A restored cluster may have to wait until its predecessor has stopped. `show` puts the reason on the health page.
+        // A restored cluster may have to wait until its predecessor has stopped, and an outdated server until an old node is upgraded.
+        // `show` puts the reason on the health page.
         let show = |why: String| {
             outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(WaitCause::Other, why)).1));
         };
+        let waits = async {
+            old_nodes::await_upgrade(&node, &self.late, show).await?;
+            start_check::confirm_successor(&node, &self.late, show).await
+        };
         tokio::select! {
             biased;
-            () = start_check::confirm_successor(&node, show) => {
-                outputs.report.set(|facts| facts.progress = Some(node.driver.progress()));
-            }
+            waited = waits => waited?,
             () = self.control.stop.cancelled() => return Err(Error::Stopped),
         }
+        outputs.report.set(|facts| facts.progress = Some(node.driver.progress()));
         // During that wait the node may have met a cluster that supersedes its own. `confirm_superseded` checks that against the whole log
         // of this node's server, and withdraws the departure if the log does not confirm it.
         let is_superseded = node.is_superseded() && node.confirm_superseded().await;

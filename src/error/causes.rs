@@ -16,7 +16,7 @@ pub enum Outage {
     Behind,
     /// The node knows that the store accepts no writes, for this reason.
     ReadOnly(String),
-    /// The call depends on members that run a release that is too old. The text names them.
+    /// The members that answer run a release that is too old. The text names them.
     OldRelease(String),
     /// Any other cause. The text names each endpoint that was tried, with its error.
     Other(String),

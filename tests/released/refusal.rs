@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-use harness::{until, until_logged};
+use harness::{Clients, pb, until, until_logged};
 
 use crate::member::{Fleet, Member, current, released};
 
@@ -109,7 +110,7 @@ async fn rolled_back_sole_server_does_not_serve_beside_its_grown_cluster() {
     fs::remove_dir_all(fleet.data_dir(sole)).unwrap();
     fs::rename(&snapshot, fleet.data_dir(sole)).unwrap();
     let _server = start(&current(), sole);
-    until_logged("another node knows of newer data, but node", || fs::read_to_string(fleet.log(sole)).unwrap()).await;
+    until_logged("waits until the node with newer data is upgraded", || fs::read_to_string(fleet.log(sole)).unwrap()).await;
 }
 
 #[tokio::test]
@@ -122,15 +123,26 @@ async fn replaced_server_does_not_serve_beside_its_successor() {
         node.ready().await;
     }
     nodes.truncate(1);
-    until("the survivor is recovered", async || {
-        run(&old, &fleet, &["node", "recover", "--yes"]);
-        run(&old, &fleet, &["node", "list"]).contains("leader")
-    })
-    .await;
-    nodes[0].ready().await;
+    let is_recovered = async || run(&old, &fleet, &["node", "recover", "--yes"]).contains("recovered: the cluster accepts writes");
+    until("the survivor is recovered", is_recovered).await;
+    let put = pb::PutRequest { key: "new".into(), ..Default::default() };
+    let revision = nodes[0].ready().await.kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
 
     for at in 1..3 {
         nodes.push(fleet.start(&current(), at, &[]));
-        until_logged("another node knows of newer data, but node node-0", || fs::read_to_string(fleet.log(at)).unwrap()).await;
+        until_logged("newer data is upgraded: node node-0", || fs::read_to_string(fleet.log(at)).unwrap()).await;
+    }
+
+    // The former majority has enough time for an election while the successor is down.
+    nodes.remove(0).stop().await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let get = || pb::RangeRequest { key: "new".into(), ..Default::default() };
+    Clients::lazy(&format!("http://{}.2:2379", fleet.subnet), Duration::from_secs(1)).kv.range(get()).await.unwrap_err();
+
+    nodes.push(fleet.start(&current(), 0, &[]));
+    run(&current(), &fleet, &["node", "wait", "--timeout=1m"]);
+    for node in &mut nodes {
+        let found = node.ready().await.kv.range(get()).await.unwrap().into_inner().kvs;
+        assert_eq!(found.iter().map(|kv| pb::kv(kv).mod_revision).collect::<Vec<_>>(), [revision]);
     }
 }

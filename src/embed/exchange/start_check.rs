@@ -1,5 +1,5 @@
 //! The checks in which a node asks the other nodes before it starts its server or joins a cluster. A cluster that was restored to replace
-//! another is the *successor*, and the other is its *predecessor*. In the order of a start:
+//! another is the *successor*, and the other is its *predecessor*. In the order of a start, after the wait for [old nodes](old_nodes):
 //! 1. [`confirm_successor`] holds back a successor while its predecessor may still run.
 //! 2. [`other_successor`] finds another cluster for a node that cannot reach the successor that it was told to join.
 //! 3. [`run`], once the node has its cluster, finds out whether a server's directory is outdated, or a copy of another node's.
@@ -25,6 +25,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::copies::{HOLDER_TIMEOUT, Identified, identify, twin_at};
 use super::foreign::{adopt_verdicts, apply_rule};
@@ -35,7 +36,7 @@ use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
-use crate::error::{Error, Outage, Result};
+use crate::error::{Error, Result};
 use crate::proto::node::Report;
 use crate::proto::recovery::ServerProfile;
 use crate::raft::timeline::forks::ForkKind;
@@ -47,17 +48,14 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a server that restarts waits to hear of a successor of its cluster. The wait lasts that long only if a node hangs.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that has left its cluster waits only for the successor, before it considers other clusters.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
 /// Records a departure if this node runs on a copied directory, and stores any newer view of the servers. `is_restart` says that the node
 /// already belonged to its cluster when it opened its directory.
-///
-/// # Errors
-/// `Unavailable` if a node that is too old to be a peer shows that this server is outdated.
-pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) -> Result<()> {
+pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
     // This node's URL may lead to another machine if it has a DNS name or a forwarded address. Check whether a *twin* answers there: a
     // process with this node's id but another `session`, which is random for each start. `set_url_taken` then sets `is_checking`.
     let is_indirect = config.advertise_name.is_some() || config.listen_ip.is_some();
@@ -66,7 +64,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         node.identity.set_url_taken();
     }
 
-    let Some(known) = node.known() else { return Ok(()) };
+    let Some(known) = node.known() else { return };
     let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
     // `wait` is how long addresses that do not answer are retried. It is zero unless this server may run on a copied directory, or is the
     // sole server and can be reached from other machines.
@@ -77,6 +75,9 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     }
 
     let is_server = node.role() == Role::Server;
+    if is_server && node.report().is_checking {
+        old_nodes::meet_twins(node, known_urls(node, &known)).await;
+    }
     // `peers` asks the other nodes. On a server that restarts, the arbiter awaits it as one of the lifecycle's checks.
     let peers = async {
         if !is_sole && wait.is_zero() {
@@ -103,13 +104,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     // because its decision takes effect in other ways: it records a departure, or marks the cluster as abandoned. The server of an
     // abandoned cluster fails to start.
     match node.recovery.arbiter().filter(|_| is_restart && is_server) {
-        Some(arbiter) => {
-            let decide = arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers);
-            let check_old = timeout(SUCCESSOR_TIMEOUT, old_nodes::check_server(node, &known, known_urls(node, &known)));
-            if let (_, Ok(Err(refusal))) = join(decide, check_old).await {
-                return Err(Error::Unavailable(Outage::OldRelease(format!("another node knows of newer data, but {refusal}"))));
-            }
-        }
+        Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
         None => drop(peers.await),
     }
 
@@ -118,11 +113,10 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }
-    Ok(())
 }
 
 /// The peer URLs of the servers and of `JOIN`.
-fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
+pub(super) fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
     known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect()
 }
 
@@ -173,12 +167,16 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
 
 /// Holds back a restored cluster that has never served, until neither the backup store nor a node shows that its predecessor runs. If the
 /// predecessor turns out to run, the restored cluster is *abandoned*: it must never serve. `show` gets the reason for a wait.
-pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
-    let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return };
+///
+/// # Errors
+/// `NoCluster` if `late` is cancelled while a node that is too old holds the cluster back, because only an operator can end that wait.
+pub(in crate::embed) async fn confirm_successor(node: &NodeContext, late: &CancellationToken, show: impl Fn(String)) -> Result<()> {
+    let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return Ok(()) };
     let mut logged = String::new();
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
         // Skip the search for a successor in the backup store, because `run` does that search once the node has joined.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
+        let mut has_old_node = false;
         let peers = async {
             // A rollback is a restore over a directory of the cluster that it replaces, and the log summary records it as a fork of that
             // kind. `check_rollback` abandons the restored cluster if the replaced one still serves.
@@ -187,9 +185,13 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
             }
             let urls = former_urls(node, &known).await;
             let (peers, too_old) = join(meet_others(node, &known), old_nodes::find(node, urls)).await;
+            has_old_node = too_old.is_some();
             Peers { too_old: too_old.map(|refusal| refusal.to_string()), ..peers }
         };
-        let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { return };
+        let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { break };
+        if has_old_node && late.is_cancelled() {
+            return Err(Error::NoCluster(reason));
+        }
 
         if reason != logged {
             tracing::warn!("{reason}");
@@ -198,6 +200,7 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
         show(reason);
         sleep(delay).await;
     }
+    Ok(())
 }
 
 /// The addresses at which a restored node looks for the former cluster.

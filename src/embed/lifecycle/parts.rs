@@ -266,7 +266,8 @@ impl NodeParts {
         node.apply_record();
 
         // Ask the other nodes whether this directory is outdated or a copy of another node's, or whether its cluster was replaced.
-        exchange::start_check::run(node, config, is_restart).await
+        exchange::start_check::run(node, config, is_restart).await;
+        Ok(())
     }
 
     /// Serves other nodes' messages at the peer port, until the server takes it over.
