@@ -22,6 +22,9 @@
 //! - The record is accepted only from a server.
 //! - A new run of a node is accepted only after a check that no twin answers at the node's last known URL; see [`copies`].
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use self::copies::{consider_accusation, meet_twin, other_process_of, twin_at};
 use self::foreign::{adopt_verdicts, meet_foreign, merge_older_clusters};
 use crate::embed::bootstrap::client::Reply;
@@ -38,6 +41,9 @@ pub(super) mod copies;
 mod foreign;
 pub(super) mod old_nodes;
 pub(super) mod start_check;
+
+/// How long a server that restarts waits to hear of a successor of its cluster. The wait lasts that long only if a node hangs.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The relation of a message's sender to this node.
 #[derive(PartialEq, Eq)]
@@ -186,6 +192,11 @@ pub(super) async fn observe(node: &NodeContext, who: &NodeInfo, cluster: u128, v
         node.driver.learn(view.clone()).await;
     }
     Sender::Peer
+}
+
+/// The peer URLs of the servers and of `JOIN`.
+fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
+    known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect()
 }
 
 /// Whether this node adopts `view`, which is newer than `ours`. A server with a leader does not, because it takes its view from the Raft

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::copies::{HOLDER_TIMEOUT, Identified, identify_any, meet_twin};
-use super::start_check::{SUCCESSOR_TIMEOUT, known_urls};
+use super::{SUCCESSOR_TIMEOUT, known_urls};
 use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest};
 use crate::embed::cluster::context::NodeContext;
 use crate::error::{Error, Result};

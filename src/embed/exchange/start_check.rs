@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::copies::{HOLDER_TIMEOUT, Identified, identify, twin_at};
 use super::foreign::{adopt_verdicts, apply_rule};
-use super::{absorb, announcement, old_nodes};
+use super::{SUCCESSOR_TIMEOUT, absorb, announcement, known_urls, old_nodes};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, Role};
 use crate::embed::bootstrap::wire::from_id;
@@ -46,9 +46,6 @@ use crate::recovery::lifecycle::{Facts, Peers, Step, Subject};
 /// How long a server waits for the other nodes before it starts, and how often it asks them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// How long a server that restarts waits to hear of a successor of its cluster. The wait lasts that long only if a node hangs.
-pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that has left its cluster waits only for the successor, before it considers other clusters.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
@@ -113,11 +110,6 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }
-}
-
-/// The peer URLs of the servers and of `JOIN`.
-pub(super) fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
-    known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect()
 }
 
 /// Asks the nodes at these URLs who they are, without announcing this node. Yields those that have a cluster.
