@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use quorate::backup::{read_etcd_database, read_etcd_log};
+use quorate::internals::{read_etcd_database, read_etcd_log};
 
 const PAGE_BYTES: usize = 1024;
 
