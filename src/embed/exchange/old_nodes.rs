@@ -1,7 +1,7 @@
-//! What the [checks of a start](super::start_check) learn from nodes whose [release](crate::net::peer::release) is too old for a peer.
+//! [Start checks](super::start_check) for nodes whose [release](crate::net::peer::release) is too old to be a peer.
 //!
-//! Such a node's id, view and origin mean the same in every release, but its profile does not. So the recovery rule is never applied to it:
-//! the start waits instead, which can be undone.
+//! An old node's id, view and origin can be trusted, but the fields of its profile have changed their meaning. So the recovery rule is
+//! never applied to it. If it has newer data, this server waits, and leaves its own data untouched.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub(in crate::embed) async fn await_upgrade(node: &NodeContext, late: &Cancellat
     Ok(())
 }
 
-/// Who shows whether a server's data is current.
+/// The outcome of asking the other nodes whether this server's data is current.
 enum Evidence {
     None,
     /// An old node has newer data.
