@@ -22,9 +22,6 @@
 //! - The record is accepted only from a server.
 //! - A new run of a node is accepted only after a check that no twin answers at the node's last known URL; see [`copies`].
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
 use self::copies::{consider_accusation, meet_twin, other_process_of, twin_at};
 use self::foreign::{adopt_verdicts, meet_foreign, merge_older_clusters};
 use crate::embed::bootstrap::client::Reply;
@@ -40,10 +37,8 @@ use crate::raft::timeline::forks;
 pub(super) mod copies;
 mod foreign;
 pub(super) mod old_nodes;
+mod others;
 pub(super) mod start_check;
-
-/// How long a server that restarts waits to hear of a successor of its cluster. The wait lasts that long only if a node hangs.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The relation of a message's sender to this node.
 #[derive(PartialEq, Eq)]
@@ -194,16 +189,11 @@ pub(super) async fn observe(node: &NodeContext, who: &NodeInfo, cluster: u128, v
     Sender::Peer
 }
 
-/// The peer URLs of the servers and of `JOIN`.
-fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
-    known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect()
-}
-
 /// Whether this node adopts `view`, which is newer than `ours`. A server with a leader does not, because it takes its view from the Raft
 /// membership, unless `view` shows that this membership is outdated.
 async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView) -> bool {
     let own = Run { who: node.me(), session: node.driver.session };
-    let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
+    let is_sole = node.role() == Role::Server && ours.has_only_server(own.who.node);
 
     // Only the sole server can change its cluster. So a newer view that lists this server at another address, `url`, normally comes from a
     // copy of its directory, and is ignored. But if this server has just moved, `url` may be its own former address. In that case the view

@@ -299,6 +299,14 @@ impl Arbiter {
         verdict
     }
 
+    /// Whether a meeting with a server of a related cluster would end this server's writes. Stores no verdict. `None` if either log
+    /// summary is unknown.
+    pub async fn would_stop_for(&self, other: &ServerProfile) -> Option<bool> {
+        self.refresh().await;
+        let verdict = rule::meet(&self.profile().log_summary?, other.log_summary.as_ref()?, Meeting::with(other, false));
+        Some(matches!(verdict, Verdict::Join(_) | Verdict::Diverged { stops_writes: true }))
+    }
+
     /// Handles the profile of another server of this cluster: notes whether it runs and has writes, and copies its rivals.
     async fn meet_peer(&self, peer: &ServerProfile) {
         let has_writes = peer.log_summary.as_ref().map(|log_summary| log_summary.last_write.is_some());

@@ -32,6 +32,7 @@
 use std::time::Duration;
 
 use super::confirm::Activity;
+use crate::net::peer::release::TooOld;
 
 #[cfg(test)]
 mod tests;
@@ -68,8 +69,20 @@ pub(crate) struct Peers {
     pub has_leader: bool,
     /// For a staged cluster or a rollback: the evidence that the cluster which it replaces still runs.
     pub running_predecessor: Option<String>,
-    /// For a restored cluster that has never served: the refusal of a peer whose release is too old. It may run the predecessor.
-    pub too_old: Option<String>,
+    pub too_old: Option<OldPeer>,
+}
+
+/// Why a server waits for a peer whose release is too old. Its text is the reason to show to the operator.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OldPeer {
+    /// This server's restored cluster has never served.
+    #[error("the cluster was restored, but the former one may still run: {0}")]
+    MayRunPredecessor(TooOld),
+    #[error(
+        "this server's data is outdated, so it waits until the peer with newer data is upgraded: {0}. If that peer's data is lost, \
+         restart this server"
+    )]
+    HasNewerData(TooOld),
 }
 
 /// The verdict on the whole log of a stopped server. For a staged cluster, the verdict is about the server being replaced. `Stays` means
@@ -179,8 +192,8 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         return Step::Wait(ROLLBACK_POLL, reason);
     }
 
-    if let Some(refusal) = peers.too_old.as_ref().filter(|_| !peers.has_leader) {
-        return Step::Wait(ROLLBACK_POLL, format!("the cluster was restored, but the former one may still run: {refusal}"));
+    if let Some(reason) = peers.too_old.as_ref().filter(|_| !peers.has_leader) {
+        return Step::Wait(ROLLBACK_POLL, reason.to_string());
     }
 
     // The first arm that matches gives the reason: damage takes precedence over the predecessor, and the predecessor over `Moved`.

@@ -240,7 +240,7 @@ fn check_refusals(answers: &[Answer]) -> Result<(), String> {
     let is_token_right = answers.iter().any(|answer| answer.profile().is_some());
     answers.iter().try_for_each(|answer| match &answer.state {
         Err(failure @ Failure::OtherToken) if !is_token_right => Err(format!("{} refuses the command: {failure}", answer.peer.name)),
-        Err(failure @ Failure::TooOld(_)) => Err(failure.to_string()),
+        Err(failure @ Failure::TooOld(..)) => Err(failure.to_string()),
         _ => Ok(()),
     })
 }

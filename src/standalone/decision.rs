@@ -64,6 +64,10 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
     if let Some((peer, holder)) = holders.first() {
         return Step::Wait(format!("{} has the data of cluster {:x}, which has no leader; {RECOVER}", peer.name, holder.cluster_id));
     }
+    // A cluster may well run there, so the advice for a lost one would be wrong.
+    if let Some(refusal) = answers.iter().find_map(Answer::too_old) {
+        return Step::Wait(refusal.to_string());
+    }
 
     let Some(own) = own else { return Step::Wait(format!("no cluster answers, and {}", has_former_data(name))) };
     let obstacles: Vec<String> = answers.iter().filter_map(|answer| obstacle(own, answer)).collect();

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::decision::{self, RECOVER, Step};
 use super::directory::{self, Content};
-use super::meeting::{self, Visitor};
+use super::meeting::{self, OldSuccessors, Visitor};
 use super::peers::{Answer, Caller, listed};
 use super::port::{Phase, Port, describe, membership_of};
 use super::{first_start, restore, root_password};
@@ -37,7 +37,7 @@ use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Join, Peer, Reserve, Response};
 use crate::recovery::arbiter::Arbiter;
-use crate::recovery::lifecycle::{Facts, Obstacle, Peers, Step as DataStep, Subject};
+use crate::recovery::lifecycle::{Facts, Obstacle, OldPeer, Peers, Step as DataStep, Subject};
 use crate::recovery::rebuild;
 use crate::runtime::environment::{self, Fault, has_planted_bug};
 use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
@@ -210,9 +210,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         // The observer of the backup store outlives an attempt. It measures how long the store has been unchanged, because a self-restore
         // has to wait until the old cluster is known to have stopped.
         let mut store = None;
+        let mut old_successors = OldSuccessors::default();
         let mut logged_at = Instant::now();
         loop {
-            let (reason, delay) = match self.attempt(&caller, &mut store).await {
+            let (reason, delay) = match self.attempt(&caller, &mut store, &mut old_successors).await {
                 Ok(Attempt::Admitted(mode)) => return Ok(mode),
                 Ok(Attempt::Wait(reason, delay)) => (reason, delay),
                 // The operator may be restoring a backup into the directory. A shortage of resources is temporary too.
@@ -256,10 +257,10 @@ impl<M: Machine> Lifecycle<'_, M> {
     }
 
     /// Makes one attempt to become a member: resumes the member in the directory, or else joins or creates a cluster.
-    async fn attempt(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
+    async fn attempt(&self, caller: &Caller, store: &mut Option<StoreSurvey>, old_successors: &mut OldSuccessors) -> Result<Attempt> {
         match self.publish_content()? {
             Content::Etcd => return Ok(Attempt::Admitted(StartMode::Ordinary)),
-            Content::Member(identity) => return self.resume(caller, &identity).await,
+            Content::Member(identity) => return self.resume(caller, &identity, old_successors).await,
             Content::Empty | Content::Removed => self.config.validate_bootstrap()?,
         }
 
@@ -283,7 +284,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Decides whether the member in the directory may start. This is checked before Raft runs, because if its cluster has been replaced,
     /// the member could elect a leader with other old members, and accept writes.
-    async fn resume(&self, caller: &Caller, identity: &Identity) -> Result<Attempt> {
+    async fn resume(&self, caller: &Caller, identity: &Identity, old_successors: &mut OldSuccessors) -> Result<Attempt> {
         let Identity { cluster_id, member_id, .. } = *identity;
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
@@ -308,14 +309,18 @@ impl<M: Machine> Lifecycle<'_, M> {
 
         // The arbiter awaits this future when its checks need the answers of the other members.
         let peers = async {
-            let answers =
-                Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, port: self.port }.meet(&self.others()).await;
+            let visitor = Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, port: self.port };
+            let answers = visitor.meet(&self.others()).await;
             let profiles: Vec<ServerProfile> = answers.iter().filter_map(Answer::profile).collect();
             Peers {
                 is_removed: decision::is_removed(cluster_id, &answers),
                 has_leader: profiles.iter().any(|peer| peer.cluster_id == cluster_id && peer.has_quorum),
                 running_predecessor: arbiter.check_rollback(&profiles, Subject::Member).await,
-                too_old: answers.iter().find_map(Answer::too_old).filter(|_| is_unconfirmed).map(ToString::to_string),
+                too_old: if is_unconfirmed {
+                    answers.iter().find_map(Answer::too_old).cloned().map(OldPeer::MayRunPredecessor)
+                } else {
+                    old_successors.update(&visitor, &answers).await.map(OldPeer::HasNewerData)
+                },
             }
         };
         let step = arbiter.decide(Facts { obstacle, ..Facts::new(Subject::Member) }, peers).await;

@@ -16,6 +16,8 @@
 //!
 //! [`is_copy`] is a separate check before a start: it detects a data directory that was copied from another deployment.
 
+use std::collections::BTreeMap;
+
 use super::directory;
 use super::peers::{Answer, listed};
 use super::port::Port;
@@ -23,6 +25,7 @@ use crate::backup;
 use crate::config::Config;
 use crate::error::Result;
 use crate::net::channel::ChannelConnector;
+use crate::net::peer::release::TooOld;
 use crate::proto::standalone::{Peer, Request};
 use crate::recovery::arbiter::Arbiter;
 use crate::runtime::environment;
@@ -57,9 +60,15 @@ impl Visitor<'_> {
             Request { member_id: self.member_id, profile: Some(own), caller_urls: self.port.peer_urls.clone(), ..caller.sender };
         let answers = caller.survey(peers, None).await;
 
+        // A member that is too old to be a peer does not count towards this cluster's quorum. In another cluster it counts like any
+        // other, if it has a profile of its own; see `OldSuccessors` for the rest.
+        let is_foreign = |answer: &Answer| answer.details.profile.as_ref().is_some_and(|profile| profile.cluster_id != cluster_id);
+        let refused: Vec<_> = answers.iter().filter_map(|answer| caller.read_refused(answer)).filter(is_foreign).collect();
+
         // Handle the members of this cluster first, because they count towards the quorum, and their verdicts have evidence that this
         // member may lack.
-        let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
+        let mut met: Vec<_> =
+            answers.iter().chain(&refused).filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
         met.sort_by_key(|(profile, _)| profile.cluster_id != cluster_id);
         for (profile, lists_this_member) in met {
             // Skip a cluster that does not list this member, and is related only because one of the two restored itself from the other's
@@ -69,6 +78,31 @@ impl Visitor<'_> {
             }
         }
         answers
+    }
+}
+
+/// The refusals of the members, by name, whose last answer showed that their cluster has replaced this member's, but had no usable profile.
+/// That is too little to give up data, so the member waits for their upgrade. Their silence does not end the wait.
+#[derive(Default)]
+pub(super) struct OldSuccessors(BTreeMap<String, TooOld>);
+
+impl OldSuccessors {
+    /// Takes in a round of answers, and returns a refusal that still holds this member back.
+    pub async fn update(&mut self, visitor: &Visitor<'_>, answers: &[Answer]) -> Option<TooOld> {
+        let caller = visitor.port.caller(visitor.connector.clone());
+        for answer in answers {
+            let refused = caller.read_refused(answer);
+            if refused.as_ref().unwrap_or(answer).running().is_some() {
+                self.0.remove(&answer.peer.name);
+            }
+            if let Some(old) = refused.filter(|old| old.details.profile.is_none() && old.lists(&visitor.port.peer_urls))
+                && let Some((stand_in, refusal)) = old.profile().zip(answer.too_old())
+                && visitor.arbiter.would_stop_for(&stand_in).await == Some(true)
+            {
+                self.0.insert(old.peer.name, refusal.clone());
+            }
+        }
+        self.0.values().next().cloned()
     }
 }
 
@@ -102,7 +136,42 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
 
 #[cfg(test)]
 mod tests {
+    use super::super::peers::Failure;
     use super::*;
+    use crate::config::StandaloneOptions;
+    use crate::proto::standalone::response::State;
+    use crate::proto::standalone::{Response, Running};
+    use crate::storage::dir::Identity;
+
+    #[tokio::test]
+    async fn successor_without_a_profile_is_awaited_until_its_answer_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let initial_cluster = "a=http://a:2380,b=http://b:2380".into();
+        let config = Config { name: "a".into(), initial_cluster, ..Config::default() }.with_data_dir(dir.path());
+        let identity = Identity { cluster_id: 1, member_id: 1, name: "a".into(), joined: true, incarnation: 1 };
+        directory::create(&config, identity.clone()).unwrap();
+        let port = Port::new(&config, &StandaloneOptions::default());
+        let (arbiter, connector) = (port.open_arbiter(&config, &identity).unwrap(), ChannelConnector::for_peers(None, None));
+        let visitor = Visitor { arbiter: &arbiter, connector: &connector, member_id: 1, port: &port };
+
+        let peers = listed(&config);
+        let old = |predecessor, listed: &[Peer]| {
+            let state = Some(State::Running(Running { cluster_id: 2, predecessors: vec![predecessor], leader: 2, ..Running::default() }));
+            Failure::TooOld(TooOld::unnamed("b"), Some(Box::new(Response { state, listed: listed.into(), ..Response::default() })))
+        };
+        let silent = || Failure::Other("no response".into());
+        let mut successors = OldSuccessors::default();
+        for (case, failure, waits) in [
+            ("silent at first", silent(), false),
+            ("a copy with its own list", old(1, &peers[1..]), false),
+            ("the successor", old(1, &peers), true),
+            ("the successor restarts", silent(), true),
+            ("another cluster's successor", old(3, &peers), false),
+        ] {
+            assert_eq!(successors.update(&visitor, &[Answer::new(&peers[1], Err(failure))]).await.is_some(), waits, "{case}");
+        }
+        assert!(!arbiter.must_leave());
+    }
 
     #[tokio::test]
     async fn changed_scheme_or_partly_changed_list_is_no_copy() {

@@ -30,8 +30,9 @@ pub(super) const OTHER_TOKEN: &str = "it was started with another initial-cluste
 pub(super) enum Failure {
     #[error("{OTHER_TOKEN}")]
     OtherToken,
-    #[error(transparent)]
-    TooOld(#[from] TooOld),
+    /// The response, if any, is kept for [`Caller::read_refused`].
+    #[error("{0}")]
+    TooOld(TooOld, Option<Box<Response>>),
     #[error("{0}")]
     Other(String),
 }
@@ -56,6 +57,12 @@ impl From<Failure> for Status {
     }
 }
 
+impl From<TooOld> for Failure {
+    fn from(refusal: TooOld) -> Failure {
+        Failure::TooOld(refusal, None)
+    }
+}
+
 impl From<String> for Failure {
     fn from(why: String) -> Failure {
         Failure::Other(why)
@@ -73,7 +80,7 @@ pub(super) struct Answer {
 
 impl Answer {
     pub fn too_old(&self) -> Option<&TooOld> {
-        if let Err(Failure::TooOld(refusal)) = &self.state { Some(refusal) } else { None }
+        if let Err(Failure::TooOld(refusal, _)) = &self.state { Some(refusal) } else { None }
     }
 
     pub fn new(peer: &Peer, response: Result<Response, Failure>) -> Answer {
@@ -166,7 +173,19 @@ impl Caller {
     /// Asks a member for its state. An `order` also asks it to act, for example to reserve a member id. The answer of a stranger is
     /// dismissed.
     pub async fn ask(&self, peer: &Peer, order: Option<Order>) -> Answer {
-        let mut answer = Answer::new(peer, self.call(peer, order, ANSWER_TIMEOUT).await);
+        self.dismiss_stranger(Answer::new(peer, self.call(peer, order, ANSWER_TIMEOUT).await))
+    }
+
+    /// The answer of a member that was refused as too old. Its cluster may still have replaced this member's.
+    pub fn read_refused(&self, answer: &Answer) -> Option<Answer> {
+        let Err(Failure::TooOld(_, Some(response))) = &answer.state else { return None };
+        let mut response = Response::clone(response);
+        // The profile of a member that sends no digest of its token would be misread.
+        response.profile.take_if(|_| response.token_digest == 0);
+        Some(self.dismiss_stranger(Answer::new(&answer.peer, Ok(response))))
+    }
+
+    fn dismiss_stranger(&self, mut answer: Answer) -> Answer {
         let tokens = [self.sender.token_digest, answer.details.token_digest];
         if answer.profile().is_some_and(|theirs| is_stranger(self.sender.profile.as_ref(), &theirs, tokens)) {
             answer.dismiss("it has the data of a cluster that was started with another initial-cluster-token");
@@ -204,16 +223,20 @@ async fn call_on(mut channel: PeerChannel, request: Request, limit: Duration) ->
     let url = request.peer_url.clone();
     // A failed call closes the handle that has made it, so use a clone.
     let response = channel.clone().call(limit, |transport| async move { StandaloneClient::new(transport).call(request).await }).await;
-    match &response {
-        Ok(response) => release::check_port(&url, response.protocol, &mut channel).await?,
+    let release = match &response {
+        Ok(response) => {
+            // A process that waits for its cluster serves no `/version`, so a missing digest has to count too.
+            let by_digest = if response.token_digest == 0 { Err(TooOld::unnamed(&url)) } else { Ok(()) };
+            release::check_port(&url, response.protocol, &mut channel).await.and(by_digest)
+        }
         // The port lacks this service, or refuses calls without member ids. A release before 0.1.8 may do either.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition) => {
-            release::check_port(&url, 0, &mut channel).await?;
+            release::check_port(&url, 0, &mut channel).await
         }
-        Err(_) => {}
+        Err(_) => Ok(()),
+    };
+    match release {
+        Ok(()) => response.map_err(|status| Failure::of_status(&url, &status)),
+        Err(refusal) => Err(Failure::TooOld(refusal, response.ok().map(Box::new))),
     }
-
-    // A process that waits for its cluster serves no `/version`.
-    let response = response.map_err(|status| Failure::of_status(&url, &status))?;
-    if response.token_digest == 0 { Err(TooOld::unnamed(url).into()) } else { Ok(response) }
 }

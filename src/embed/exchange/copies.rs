@@ -56,7 +56,12 @@ pub(in crate::embed) struct Identified {
 }
 
 impl Identified {
-    /// Fails if the node's release is too old. Its profile may then have another meaning, and must not be used.
+    /// Whether the node belongs to the cluster of this view.
+    pub(super) fn is_of(&self, view: &ClusterView) -> bool {
+        self.view.decision.cluster == view.decision.cluster
+    }
+
+    /// Fails if the node's release is too old. Its profile may then have another meaning, so no verdict may rest on it.
     pub(super) fn check_release(&self) -> Result<(), TooOld> {
         check_release(&self.who, Some(&self.report)).map(drop)
     }

@@ -34,17 +34,14 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
         return Verdict::Apart;
     }
 
-    // A cluster that has restored itself from a copy of the other's backups, such as a staging cluster, only looks like a successor. The
-    // two are unrelated if they do not list each other, and the original's backup store has no backup of the restored cluster.
-    let are_listed = are_listed_together(&node.report(), report);
-    if !are_listed && node.recovery.rebuilder.sources.is_foreign_self_restore(&own, theirs).await {
+    if is_foreign_self_restore(node, theirs, report).await {
         return Verdict::Apart;
     }
 
     // A server's arbiter decides. A client has no arbiter, and applies the rule as a server without data would.
     let (verdict, leaves) = match node.recovery.arbiter() {
         Some(arbiter) => {
-            let verdict = arbiter.meet(theirs, are_listed).await;
+            let verdict = arbiter.meet(theirs, are_listed_together(&node.report(), report)).await;
             // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. Like `Join`, it makes the
             // server leave. `must_leave` rules out a server that has already abandoned a manual restore: it may be a spare machine for
             // trial restores, and must not join the running cluster.
@@ -60,6 +57,12 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
         node.depart(Departure::Superseded(cluster));
     }
     verdict
+}
+
+/// Whether one of two clusters only looks like the other's successor, because it has restored itself from a copy of the other's backups,
+/// as a staging cluster does. That holds if they do not list each other, and the original's backup store has no backup of the restored one.
+pub(super) async fn is_foreign_self_restore(node: &NodeContext, theirs: &ServerProfile, report: &Report) -> bool {
+    !are_listed_together(&node.report(), report) && node.recovery.rebuilder.sources.is_foreign_self_restore(&node.profile(), theirs).await
 }
 
 /// Whether two nodes count as listing each other, in which case the rule applies even if their clusters are not of one family. They do if
@@ -80,7 +83,7 @@ async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &
     let asked: Vec<_> = ours.servers.iter().map(|server| identify(node, &server.peer_url)).collect();
     let mut found = join_all(asked).await.into_iter().flatten();
     found.any(|server| {
-        let is_ours = server.view.decision.cluster == ours.decision.cluster && server.report.member != 0;
+        let is_ours = server.is_of(ours) && server.report.member != 0;
         is_ours
             && !matches!(verdict_of(server.report.profile.and_then(|profile| profile.log_summary).as_ref(), successor), Verdict::Join(_))
     })

@@ -29,7 +29,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::copies::{HOLDER_TIMEOUT, Identified, identify, twin_at};
 use super::foreign::{adopt_verdicts, apply_rule};
-use super::{SUCCESSOR_TIMEOUT, absorb, announcement, known_urls, old_nodes};
+use super::others::{Others, known_urls};
+use super::{absorb, announcement, old_nodes};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, Role};
 use crate::embed::bootstrap::wire::from_id;
@@ -41,7 +42,7 @@ use crate::proto::node::Report;
 use crate::proto::recovery::ServerProfile;
 use crate::raft::timeline::forks::ForkKind;
 use crate::recovery::confirm::Activity;
-use crate::recovery::lifecycle::{Facts, Peers, Step, Subject};
+use crate::recovery::lifecycle::{Facts, OldPeer, Peers, Step, Subject};
 
 /// How long a server waits for the other nodes before it starts, and how often it asks them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,7 +63,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     }
 
     let Some(known) = node.known() else { return };
-    let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
+    let is_sole = is_restart && node.role() == Role::Server && known.has_only_server(own.who.node);
     // `wait` is how long addresses that do not answer are retried. It is zero unless this server may run on a copied directory, or is the
     // sole server and can be reached from other machines.
     let mut wait = if node.report().is_checking { CHECK_TIMEOUT } else { Duration::ZERO };
@@ -125,30 +126,16 @@ pub(in crate::embed) async fn profiles(node: &NodeContext) -> Vec<ServerProfile>
     ask_around(node, urls).collect::<Vec<_>>().await.into_iter().filter_map(|found| found.report.profile).collect()
 }
 
-/// Applies the recovery rule to the nodes that answer. Stops waiting for answers as soon as one reports that this cluster has a quorum, as
-/// in a rolling restart.
+/// Applies the recovery rule to the nodes that answer.
 async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
-    let is_ours = |found: &Identified| found.view.decision.cluster == known.decision.cluster;
-    let mut answers = Vec::new();
-    let collect = async {
-        let mut asked = ask_around(node, known_urls(node, known));
-        while let Some(found) = asked.next().await {
-            let has_quorum = is_ours(&found) && found.report.has_quorum();
-            answers.push(found);
-            if has_quorum {
-                return true;
-            }
-        }
-        false
-    };
-    // The timeout covers only the answers, because the verdicts below may have to read a long log.
-    let has_quorum = timeout(SUCCESSOR_TIMEOUT, collect).await.unwrap_or(false);
+    let Others { answers, has_quorum } = Others::ask(node, known).await;
+    let mut answers: Vec<_> = answers.into_values().filter(|found| found.check_release().is_ok()).collect();
 
     // Adopt this cluster's verdicts before judging other clusters.
-    answers.sort_by_key(|found| !is_ours(found));
+    answers.sort_by_key(|found| !found.is_of(known));
     for found in &answers {
         let Some(profile) = &found.report.profile else { continue };
-        if is_ours(found) {
+        if found.is_of(known) {
             adopt_verdicts(node, &found.report).await;
         } else {
             apply_rule(node, known, found.view.decision.cluster, profile, &found.report).await;
@@ -178,7 +165,7 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, late: &Cance
             let urls = former_urls(node, &known).await;
             let (peers, too_old) = join(meet_others(node, &known), old_nodes::find(node, urls)).await;
             has_old_node = too_old.is_some();
-            Peers { too_old: too_old.map(|refusal| refusal.to_string()), ..peers }
+            Peers { too_old: too_old.map(OldPeer::MayRunPredecessor), ..peers }
         };
         let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { break };
         if has_old_node && late.is_cancelled() {

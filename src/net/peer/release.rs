@@ -7,7 +7,7 @@
 //! # Invariants
 //! - A peer is refused only on proof. One that does not name its release, such as a member that cannot be dialed, is admitted.
 //! - A refusal never stops this process. The peer counts as down, so one forgotten machine cannot stop an upgraded majority.
-//! - A start that creates a cluster never takes a refused peer for a stopped one. It uses the answer as evidence, or waits.
+//! - A start never takes a refused peer for a stopped one, because it may have newer data. It uses the answer as evidence, or waits.
 
 use std::error::Error as _;
 use std::fmt::Display;

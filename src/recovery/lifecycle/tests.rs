@@ -123,10 +123,10 @@ fn server_that_was_told_to_leave_checks_only_its_log() {
 fn restored_cluster_waits_for_an_old_peer_unless_it_already_has_a_leader() {
     for subject in [Subject::Member, Subject::Node] {
         let step = |has_leader| {
-            let peers = Peers { has_leader, too_old: Some("b runs quorate 0.1.7".into()), ..Peers::default() };
+            let peers = Peers { has_leader, too_old: Some(OldPeer::MayRunPredecessor(TooOld::unnamed("b"))), ..Peers::default() };
             next_step(&Facts { peers: Some(peers), fate: Some(Fate::Stays), ..Facts::after_meeting(subject) })
         };
-        assert!(matches!(step(false), Step::Wait(_, reason) if reason.contains("b runs quorate 0.1.7")));
+        assert!(matches!(step(false), Step::Wait(_, reason) if reason.contains("b runs a release before 0.1.8")));
         assert_eq!(step(true), Step::Start);
     }
 }

@@ -76,6 +76,13 @@ pub struct ClusterView {
     pub as_of: u64,
 }
 
+impl ClusterView {
+    /// Whether the cluster has no server other than this node.
+    pub(crate) fn has_only_server(&self, node: NodeId) -> bool {
+        self.servers.iter().all(|server| server.node == node)
+    }
+}
+
 /// The role of a node in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
