@@ -93,6 +93,24 @@ impl Drop for Member {
     }
 }
 
+/// Starts one of three standalone members at consecutive addresses.
+pub fn start_member(program: &Path, dir: &Path, subnet: &str, at: usize, flags: &[&str]) -> Member {
+    let url = |at: usize, port: u16| format!("http://{subnet}.{}:{port}", at + 1);
+    let all: Vec<String> = (0..3).map(|at| format!("m{at}={}", url(at, 2380))).collect();
+    let (client, peer) = (url(at, 2379), url(at, 2380));
+    let mut args = vec![
+        format!("--name=m{at}"),
+        format!("--data-dir={}", dir.join(format!("m{at}")).display()),
+        format!("--listen-client-urls={client}"),
+        format!("--advertise-client-urls={client}"),
+        format!("--listen-peer-urls={peer}"),
+        format!("--initial-advertise-peer-urls={peer}"),
+        format!("--initial-cluster={}", all.join(",")),
+    ];
+    args.extend(flags.iter().map(|flag| flag.to_string()));
+    Member::spawn(program, &args, &[], &client, dir.join(format!("m{at}.log")))
+}
+
 /// Embedded nodes at consecutive addresses. `JOIN` lists the first `servers` of them.
 pub struct Fleet<'a> {
     pub dir: &'a Path,

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use quorate::backup::{BackupConfig, Listing};
 use quorate::internals::storage::wal;
 
-use crate::member::{Fleet, Member, WAIT_TIMEOUT, current, released};
+use crate::member::{Fleet, Member, WAIT_TIMEOUT, current, released, start_member};
 use crate::samples::restore_with;
 use harness::{Clients, pb};
 
@@ -22,23 +22,6 @@ const CALL: Duration = Duration::from_secs(5);
 
 /// The number of log entries kept for a lagging member. It is small, so that a brief outage forces a snapshot.
 const CATCHUP: usize = 20;
-
-fn start_member(program: &Path, dir: &Path, subnet: &str, at: usize, flags: &[&str]) -> Member {
-    let url = |at: usize, port: u16| format!("http://{subnet}.{}:{port}", at + 1);
-    let all: Vec<String> = (0..3).map(|at| format!("m{at}={}", url(at, 2380))).collect();
-    let (client, peer) = (url(at, 2379), url(at, 2380));
-    let mut args = vec![
-        format!("--name=m{at}"),
-        format!("--data-dir={}", dir.join(format!("m{at}")).display()),
-        format!("--listen-client-urls={client}"),
-        format!("--advertise-client-urls={client}"),
-        format!("--listen-peer-urls={peer}"),
-        format!("--initial-advertise-peer-urls={peer}"),
-        format!("--initial-cluster={}", all.join(",")),
-    ];
-    args.extend(flags.iter().map(|flag| flag.to_string()));
-    Member::spawn(program, &args, &[], &client, dir.join(format!("m{at}.log")))
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
