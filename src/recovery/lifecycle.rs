@@ -78,9 +78,11 @@ pub(crate) enum OldPeer {
     /// This server's restored cluster has never served.
     #[error("the cluster was restored, but the former one may still run: {0}")]
     MayRunPredecessor(TooOld),
+    /// The usual remedy, to stop all members, would end the wait.
     #[error(
-        "this server's data is outdated, so it waits until the peer with newer data is upgraded: {0}. If that peer's data is lost, \
-         restart this server"
+        "this server's data is outdated, so it waits until the peer with newer data is upgraded: {}. Keep this server running meanwhile. \
+         Restart it only if that peer's data is lost, because it then serves its own",
+        .0.without_remedy()
     )]
     HasNewerData(TooOld),
 }

@@ -37,8 +37,8 @@ const VERSION_BYTES_MAX: usize = 4096;
 /// The refusal of a peer.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{peer} runs {}, which is too old for a rolling upgrade to {}: stop all members for the upgrade, or go through {OLDEST}",
-    .release.as_ref().map_or(format!("a release before {OLDEST}"), |release| format!("quorate {release}")),
+    "{}, which is too old for a rolling upgrade to {}: stop all members for the upgrade, or go through {OLDEST}",
+    self.without_remedy(),
     env!("CARGO_PKG_VERSION")
 )]
 pub(crate) struct TooOld {
@@ -51,6 +51,14 @@ impl TooOld {
     /// For a peer whose message lacks a field that the oldest supported release always sends.
     pub fn unnamed(peer: impl Display) -> TooOld {
         TooOld { peer: peer.to_string(), release: None }
+    }
+
+    /// Names the peer and its release.
+    pub fn without_remedy(&self) -> String {
+        match &self.release {
+            Some(release) => format!("{} runs quorate {release}", self.peer),
+            None => format!("{} runs a release before {OLDEST}", self.peer),
+        }
     }
 
     /// The refusal behind a status that this process has created.
