@@ -10,7 +10,7 @@
 //! About half of the seeds begin with a [`Scene`] instead, which has [`bystanders`] or [`old_disks`].
 //!
 //! Clients write at every server, and the [`invariants`] compare the outcome with the [`ledger`] of their writes. Each write that a server
-//! refuses is checked at once, as one of the [`stops`].
+//! refuses is checked at once, as one of the [`stops`]. The clients also read and renew, and get [`answers`].
 //!
 //! `cargo sim node_disaster_seeds` and `cargo sim auto_disaster_seeds` run it, with the variables in `main.rs`.
 //!
@@ -18,6 +18,7 @@
 //! Clones of disks, other tokens, an unrelated deployment with the same store, damaged or encrypted backups, object stores, and a separate
 //! directory for the log. A restore takes no time and cannot be interrupted, except while it waits for the store.
 
+mod answers;
 mod bystanders;
 mod commands;
 mod faults;
@@ -52,10 +53,12 @@ const REQUIRED_EVENTS: &[&str] = &[
     "LoneOldServer",
     "RepeatedRollback",
     "Revert",
+    "UnattendedLoss",
     "bystanders that served",
     "late mounts",
     "empty stores",
     "store faults",
+    "reads of a stopped side",
     "recoveries",
     "manual restores",
     "successors that served",
@@ -93,7 +96,7 @@ pub const AUTO: Suite = Suite {
 /// for 3 s.
 const MEETING_TIME: Duration = Duration::from_secs(15);
 
-/// A first round in which a healthy cluster is not alone, and must not stop.
+/// A scripted first round. In most, a healthy cluster is not alone, and must not stop.
 #[derive(Clone, Copy, Debug)]
 enum Scene {
     /// A backup is tried on a spare machine.
@@ -112,6 +115,8 @@ enum Scene {
     RepeatedRollback,
     /// All machines are reverted to their snapshots.
     Revert,
+    /// All disks are lost, and the machines start again without self-restore, before an operator acts.
+    UnattendedLoss,
 }
 
 impl Scene {
@@ -125,6 +130,7 @@ impl Scene {
             6 => Some(if mode == Mode::Auto { Scene::TrialDisk } else { Scene::Rehearsal }),
             8 => Some(Scene::RepeatedRollback),
             9 => Some(Scene::Revert),
+            12 => Some(Scene::UnattendedLoss),
             _ => None,
         }
     }
@@ -132,11 +138,12 @@ impl Scene {
     fn needs(self, mode: Mode) -> Needs {
         let backups = match self {
             Scene::Stranger | Scene::LoneOldServer => Backups::Optional,
-            Scene::Copy | Scene::CopyAtRetiredAddress | Scene::Rehearsal => Backups::Required,
+            Scene::Copy | Scene::CopyAtRetiredAddress | Scene::Rehearsal | Scene::UnattendedLoss => Backups::Required,
             Scene::RepeatedRollback | Scene::Revert => Backups::Continuous,
             Scene::TrialDisk => Backups::Absent,
         };
-        Needs { backups, can_shrink: mode == Mode::Auto && matches!(self, Scene::CopyAtRetiredAddress) }
+        let can_shrink = mode == Mode::Auto && matches!(self, Scene::CopyAtRetiredAddress);
+        Needs { backups, can_shrink, lacks_self_restore: matches!(self, Scene::UnattendedLoss) }
     }
 
     async fn play(self, site: &Rc<Site>) -> Result<(), String> {
@@ -151,6 +158,11 @@ impl Scene {
             }
             Scene::Stranger => return bystanders::stranger(site).await,
             Scene::Revert => return old_disks::revert(site).await,
+            Scene::UnattendedLoss => {
+                site.write_and_save().await?;
+                site.hosts().for_each(|host| site.take_disk(host, false));
+                conclude(site, 1).await;
+            }
             Scene::LoneOldServer => conclude(site, old_disks::lone_old_server(site).await?).await,
             Scene::TrialDisk => conclude(site, old_disks::trial_disk(site).await?).await,
             Scene::RepeatedRollback => conclude(site, old_disks::repeated_rollback(site).await?).await,
@@ -244,6 +256,7 @@ async fn settle(site: &Site, commands_max: usize) {
     }
     site.check(outcome);
     site.check(invariants::no_flip(site));
+    site.check(answers::one_side_answers(site));
 }
 
 #[test]

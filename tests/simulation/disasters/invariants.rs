@@ -1,4 +1,5 @@
-//! The invariants of recovery, except for the two about [stops](super::stops). Each error begins with the name of its invariant.
+//! The invariants of recovery, except for those about [stops](super::stops) and [answers](super::answers). Each error begins with the
+//! name of its invariant.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -46,6 +46,20 @@ impl fmt::Display for Write {
     }
 }
 
+/// A linearizable read or a renewal that a server has answered.
+pub struct Answer {
+    pub request: &'static str,
+    pub host: usize,
+    pub cluster: ClusterId,
+    pub sent: Duration,
+}
+
+impl fmt::Display for Answer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (cluster {:x}, host {}, at {:.1?})", self.request, self.cluster, self.host, self.sent)
+    }
+}
+
 /// A deliberate rollback.
 pub struct Rollback {
     pub from: ClusterId,
@@ -57,6 +71,11 @@ pub struct Rollback {
 #[derive(Default)]
 pub struct Ledger {
     pub writes: Vec<Write>,
+    pub answers: Vec<Answer>,
+    /// The clusters that are known to have started either empty or from a restore.
+    pub classified: BTreeSet<ClusterId>,
+    /// The clusters that have started empty while a working store had the backups of an earlier one.
+    pub beside_backups: BTreeSet<ClusterId>,
     pub disks: BTreeMap<DiskId, Holdings>,
     /// The time at which each cluster's first server has run.
     pub births: BTreeMap<ClusterId, Duration>,

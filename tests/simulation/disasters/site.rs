@@ -18,9 +18,9 @@ use rand::rngs::StdRng;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use super::invariants;
 use super::ledger::{ClusterId, DiskId, Holdings, Ledger, Write};
 use super::stops::{self, Stops};
+use super::{answers, invariants};
 
 /// The number of hosts in `JOIN`, and in the list after a shrink.
 pub const CORE: usize = 3;
@@ -30,9 +30,10 @@ pub const BYSTANDER_KEYS: &str = "key/bystander/";
 
 pub const SHIPPING_INTERVAL: Duration = Duration::from_millis(200);
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(200);
+const READ_INTERVAL: Duration = Duration::from_millis(1700);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
@@ -45,6 +46,7 @@ pub enum Mode {
 pub struct Needs {
     pub backups: Backups,
     pub can_shrink: bool,
+    pub lacks_self_restore: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -126,7 +128,7 @@ impl Site {
         Rc::new(Site {
             cluster,
             mode,
-            restores_itself: backup.is_some() && rng.random_ratio(3, 4),
+            restores_itself: backup.is_some() && rng.random_ratio(3, 4) && !needs.lacks_self_restore,
             backup,
             odd: RefCell::default(),
             is_nightly: false.into(),
@@ -161,6 +163,16 @@ impl Site {
                     if !site.is_idle.get() {
                         site.write(host).await;
                     }
+                }
+            });
+        }
+
+        for host in 0..=self.spare {
+            let site = self.clone();
+            spawn_local(async move {
+                loop {
+                    sleep(READ_INTERVAL).await;
+                    answers::ask(&site, host).await;
                 }
             });
         }
@@ -487,6 +499,7 @@ impl Site {
             Ok(Some(Err(error))) if stops::is_refusal(&error) => {
                 self.observe(host);
                 stops::check_refusal(self, host, &error).await;
+                self.check(answers::after_refusal(self, host, server.cluster).await);
                 return false;
             }
             _ => return false,
@@ -537,6 +550,17 @@ impl Site {
 
         let Some(server) = self.cluster.position(host).filter(|_| !self.is_bystander(host)) else { return };
         let born = *ledger.births.entry(server.cluster).or_insert(now);
+        // A server at revision 1 may still be waiting for the data of a restore.
+        if server.revision > 1 && ledger.classified.insert(server.cluster) && server.revision.unsigned_abs() < BUMP_REVISION {
+            let has_store_worked = ledger.store_faulty_at.is_zero() || ledger.store_faulty_at + answers::STORE_READING_AGE < born;
+            let stored = self.stored();
+            let is_earlier_backup = |(cluster, saved): (&ClusterId, &BTreeMap<i64, Duration>)| {
+                saved.iter().any(|(revision, at)| *at < born && stored.has(*cluster, *revision))
+            };
+            if has_store_worked && ledger.saved.iter().any(is_earlier_backup) {
+                ledger.beside_backups.insert(server.cluster);
+            }
+        }
         if server.revision.unsigned_abs() > BUMP_REVISION && !ledger.bystanders.contains(&server.cluster) {
             ledger.claims.entry(server.cluster).or_insert(born);
         }
