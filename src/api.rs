@@ -100,6 +100,17 @@ pub(crate) struct Info {
     pub watch_progress_interval: std::time::Duration,
 }
 
+/// Changes the code of a read that is refused because the store is read-only. After `Unavailable`, etcd's Go client would retry the read
+/// for seconds, instead of showing the error.
+pub(crate) fn without_retry(err: Error) -> Error {
+    match err {
+        Error::Unavailable(outage @ Outage::ReadOnly(_)) => {
+            Error::Refused { code: Code::FailedPrecondition as i32, message: outage.to_string() }
+        }
+        err => err,
+    }
+}
+
 /// Converts an error to a gRPC status. The messages of etcd's own errors are kept verbatim, because clients match on them.
 pub(crate) fn status(err: Error) -> Status {
     match err {

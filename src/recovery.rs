@@ -41,8 +41,8 @@
 //! | [`server_dir`] | reads and saves the data of a server that does not run |
 //!
 //! # Invariants
-//! The simulation checks each invariant under the name given here, and the test module `exploration` checks them for every ordering of a
-//! few events.
+//! The simulation checks each invariant under the name given here. The test module `exploration` checks all but the last for every ordering
+//! of a few events.
 //! - *No silent loss:* suppose that a running node or the backup store has an acknowledged write, and the serving cluster lacks it. Then
 //!   either an operator has accepted the loss, or health reports the loss.
 //! - *No unasked rollback:* a cluster that has kept serving gives up a write only if an operator chooses the other side.
@@ -55,6 +55,8 @@
 //!   that has writes. Only a cluster that has started empty may stop sooner, so that it does not serve in place of the real data: see
 //!   [`rule`], and the embedded state `older-cluster`.
 //! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.
+//! - *No wrong answer:* once a peer or the backup store shows a server the other or older data of its deployment, that server answers no
+//!   linearizable read and renews no lease from its own.
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.

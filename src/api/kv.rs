@@ -36,7 +36,7 @@ use crate::state::mvcc::range_walk::RangeWalk;
 use crate::state::mvcc::txn;
 
 use super::grpc::{CallInfo, MaybeStreamed, Responses, Streamed};
-use super::{permissions, status};
+use super::{permissions, status, without_retry};
 
 /// Keys in the first chunk of a RangeStream; the limit doubles with each later chunk.
 const CHUNK_KEYS: usize = 10;
@@ -97,7 +97,7 @@ async fn read(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest)
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
                 Box::pin(identify_again(member, call, refused)).await?;
             }
-            answer => return answer,
+            answer => return answer.map_err(without_retry),
         }
     }
 }
@@ -110,7 +110,7 @@ pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnReq
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
                 Box::pin(identify_again(&member, &mut call, refused)).await?;
             }
-            response => return response,
+            response => return response.map_err(without_retry),
         }
     }
 

@@ -63,7 +63,7 @@ impl Api {
             self.member.auth().check_lease_read(caller, request.id, &lock(&self.member.machine.lessor))?;
         }
         // Catch up with the leader, so that the local state has every lease that was granted before this call.
-        self.member.reads.barrier().await?;
+        self.member.reads.data_barrier().await?;
 
         let _admitted = match account.filter(|_| request.keys) {
             Some(account) => {

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::ancestry::Lineage;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use crate::proto::etcdserverpb::{AlarmRequest, ResponseHeader};
 use crate::proto::internal::{Timeline, TimelinePoint};
 use crate::raft::members::{META_ATTRIBUTES, Members};
 use crate::state::snapshot::{Decoder, Header, Item, Summary};
@@ -26,8 +26,8 @@ pub(super) type BackupSource = Box<dyn Read + Send>;
 /// # Errors
 /// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.
 pub(super) async fn committed(client: &Client) -> Result<ResponseHeader> {
-    let request = RangeRequest { key: vec![0].into(), count_only: true, ..RangeRequest::default() };
-    Ok(client.range(request).await?.header.unwrap_or_default())
+    // The request lists the alarms. Unlike a read of keys, that is answered by a suspended cluster too.
+    Ok(client.alarm(AlarmRequest::default()).await?.header.unwrap_or_default())
 }
 
 /// The origin of a backup, as recorded at its beginning.

@@ -71,7 +71,7 @@ impl Gate {
             Some(_) => "read the mirror instead, with Node::mirror or a serializable read (etcdctl: --consistency=s)",
             None => "set KV_MIRROR to keep a mirror of the keys readable on this node",
         };
-        refuse(format!("{reason}; linearizable reads need a quorum: {hint}")).await
+        refuse(format!("{reason}; linearizable reads fail meanwhile: {hint}")).await
     }
 }
 

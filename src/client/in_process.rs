@@ -199,7 +199,7 @@ impl InProcess {
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let call = HostCall::without_key(self, methods::LEASE_LEASES, &());
         // `Api::leases` reads only this member's state, so first wait until the member has applied every acknowledged write.
-        self.member().reads.barrier().await?;
+        self.member().reads.data_barrier().await?;
         Ok(call.end(self.api().leases(&self.caller(), None).await)?.leases.into_iter().map(|lease| lease.id).collect())
     }
 

@@ -428,7 +428,8 @@ impl RemoteBackend {
         tracing::debug!(endpoint = %connection.destination, error = %err, may_retry, "call failed");
         // Discarding the connection moves the client to the next member. A pinned client has no other member, so it keeps a connection
         // that may still work.
-        let keeps_connection = self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout);
+        let keeps_connection =
+            self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout | Error::Unavailable(Outage::ReadOnly(_)));
         if !keeps_connection {
             self.shared.connections.discard(connection);
         }

@@ -14,7 +14,7 @@ pub(crate) const READ_ONLY: &str = "the store is read-only: ";
 pub enum Outage {
     /// The member has fallen behind its cluster, and sends its clients to other members.
     Behind,
-    /// The node knows that the store accepts no writes, for this reason.
+    /// The node or the member knows that the store accepts no writes, for this reason.
     ReadOnly(String),
     /// The members that answer run a release that is too old. The text names them.
     OldRelease(String),

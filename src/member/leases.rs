@@ -15,9 +15,11 @@
 //! # Invariants
 //! - A leader that may have been deposed renews no leases, because the next leader may let the lease expire.
 //! - Leases do not age while there is no quorum. A leader that regains its quorum postpones all expiries by the length of the outage.
+//! - A [suspended](super::node_controls) cluster renews and expires no lease. Afterwards its leases restart, as under a new leader.
 //! - An expiry or a checkpoint is applied only in the term in which the leader decided on it, because another leader may have renewed the
 //!   lease since.
 
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -181,6 +183,7 @@ impl LeaseKeeper {
         let deadline = self.ctx.deadline();
         let mut backoff = LEADER_BACKOFF;
         loop {
+            self.ctx.controls.check_current()?;
             match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
                 // The lease has a checkpoint, from which the next leader would resume. Clear the checkpoint, by logging a remaining TTL of
@@ -286,7 +289,7 @@ impl LeaseKeeper {
     /// Renews leases of another member's clients.
     pub async fn serve_renewals(&self, request: RenewRequest) -> Result<RenewResponse> {
         let asked = Instant::now();
-        if self.ctx.is_state_unreliable() || !self.confirm(asked).await {
+        if self.ctx.is_state_unreliable() || !self.confirm(asked).await || self.ctx.controls.check_current().is_err() {
             return Ok(RenewResponse { not_leader: true, ..RenewResponse::default() });
         }
 
@@ -336,8 +339,23 @@ impl LeaseKeeper {
 
     // ---- Expiry
 
-    /// As the leader, proposes to revoke expired leases, and to store the remaining time of long-lived leases.
+    /// Lets leases expire, except while the cluster is suspended.
     pub(super) async fn revoke_expired(self: Arc<Self>) {
+        let mut suspensions = self.ctx.controls.suspensions();
+        loop {
+            tokio::select! {
+                biased;
+                _ = suspensions.wait_for(Option::is_some) => {}
+                never = self.expire() => match never {},
+            }
+            let _ = suspensions.wait_for(Option::is_none).await;
+            // Only `update` changes the term, and it runs on this thread too.
+            self.restart_clocks(self.term.load(Ordering::Relaxed));
+        }
+    }
+
+    /// As the leader, proposes to revoke expired leases, and to store the remaining time of long-lived leases.
+    async fn expire(&self) -> Infallible {
         let machine = &self.ctx.machine;
         loop {
             // A new leader starts the clocks of its leases in steps, so that other tasks can run in between.
@@ -465,6 +483,33 @@ mod tests {
 
         assert_eq!(member.leases.renew(id).await.unwrap(), 3600);
         assert!(remaining_after_election(member, id).await > 3500);
+        server.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn suspended_cluster_neither_renews_nor_expires_a_lease() {
+        let dir = tempfile::tempdir().unwrap();
+        let server = start_server(&dir).await;
+        let (member, client) = (server.member(), server.client());
+        let id = client.lease_grant(0, 60).await.unwrap().id;
+        let skip = |seconds: u64| {
+            member.machine.set_skipped(seconds * 1_000_000_000);
+            member.machine.leases_changed.notify_one();
+        };
+
+        member.controls().set_older_cluster(Some("there is an older cluster".into()));
+        let refusals =
+            [client.lease_keep_alive(id).await.err(), client.lease_time_to_live(id).await.err(), client.key("a").get().await.err()];
+        for refusal in refusals.map(Option::unwrap) {
+            assert!(refusal.is_transient() && refusal.to_string().contains("there is an older cluster"), "{refusal}");
+        }
+        skip(100);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+
+        member.controls().set_older_cluster(None);
+        until("the lease is renewed", async || client.lease_keep_alive(id).await.unwrap() == 60).await;
+        skip(200);
+        until("the lease expires", async || client.lease_time_to_live(id).await.unwrap().is_none()).await;
         server.shutdown().await.unwrap();
     }
 

@@ -2,14 +2,17 @@
 //! - settings that control the member at runtime;
 //! - warnings for the status page;
 //! - two requests of the backup task: for a [`StoreCheck`], and for a [`LastRead`] of the log at shutdown.
+//!
+//! A cluster is *suspended* while another cluster of its deployment may have the data that counts: it has met an older one, or a divergence
+//! has stopped it. Its answers could then be wrong, so it takes no write, answers no linearizable read, and renews and expires no lease.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tonic::Code;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Outage, Result};
 use crate::proto::Divergence;
 use crate::telemetry::status::NodeWarning;
 use crate::util::sync::lock;
@@ -35,11 +38,12 @@ enum StoreCheck {
 pub(crate) struct NodeControls {
     is_embedded: AtomicBool,
     avoids_leading: AtomicBool,
-    is_read_only: AtomicBool,
-    read_only_reason: Mutex<String>,
+    older_cluster: Mutex<Option<String>>,
+    /// The reason that the cluster is suspended.
+    suspension: watch::Sender<Option<String>>,
+    /// Whether `suspension` is set, so that requests can test that without a lock.
+    is_suspended: AtomicBool,
     startup_delay: Mutex<Option<String>>,
-    /// A copy of `stops_writes` in `divergence`, so that requests can test it without a lock.
-    is_fenced: AtomicBool,
     divergence: Mutex<Option<Divergence>>,
     store_check: Mutex<StoreCheck>,
     writes_set_aside: Mutex<Option<String>>,
@@ -77,19 +81,34 @@ impl NodeControls {
         lock(&self.startup_delay).clone()
     }
 
-    /// Rejects client writes with the given reason. `None` allows writes again.
-    pub fn set_read_only(&self, reason: Option<&str>) {
-        if let Some(reason) = reason {
-            reason.clone_into(&mut lock(&self.read_only_reason));
-        }
-        self.is_read_only.store(reason.is_some(), Ordering::Release);
+    /// Suspends the cluster because it has met an older one, as the reason describes. `None` withdraws that reason.
+    pub fn set_older_cluster(&self, reason: Option<String>) {
+        *lock(&self.older_cluster) = reason;
+        self.update_suspension();
     }
 
-    /// Reports that the cluster has diverged from another. Client writes are rejected if the divergence has `stops_writes` set.
+    /// Reports that the cluster has diverged from another. It is suspended if the divergence has `stops_writes` set.
     pub fn set_divergence(&self, divergence: Option<Divergence>) {
-        let mut current = lock(&self.divergence);
-        self.is_fenced.store(divergence.as_ref().is_some_and(|divergence| divergence.stops_writes), Ordering::Release);
-        *current = divergence;
+        *lock(&self.divergence) = divergence;
+        self.update_suspension();
+    }
+
+    fn update_suspension(&self) {
+        self.suspension.send_if_modified(|reason| {
+            let diverged = lock(&self.divergence).as_ref().and_then(Divergence::refusal).map(str::to_owned);
+            let before = std::mem::replace(reason, diverged.or_else(|| lock(&self.older_cluster).clone()));
+            self.is_suspended.store(reason.is_some(), Ordering::Release);
+            before.is_some() != reason.is_some()
+        });
+    }
+
+    /// Signals the beginning and the end of each suspension.
+    pub(super) fn suspensions(&self) -> watch::Receiver<Option<String>> {
+        self.suspension.subscribe()
+    }
+
+    fn suspension(&self) -> Option<String> {
+        if self.is_suspended.load(Ordering::Acquire) { self.suspension.borrow().clone() } else { None }
     }
 
     pub fn divergence(&self) -> Option<Divergence> {
@@ -98,7 +117,7 @@ impl NodeControls {
 
     /// Whether the cluster has stopped its writes because it has diverged from another cluster. It then writes no backups either.
     pub fn is_fenced(&self) -> bool {
-        self.is_fenced.load(Ordering::Acquire)
+        lock(&self.divergence).as_ref().is_some_and(|divergence| divergence.stops_writes)
     }
 
     /// Asks the member's [arbiter](crate::recovery::arbiter), if it has one, to look for a successor in the backup store.
@@ -167,21 +186,17 @@ impl NodeControls {
 
     /// Fails if a divergence has stopped the cluster's writes.
     pub(super) fn check_not_diverged(&self) -> Result<()> {
-        // Test the flag first, to avoid the lock. The divergence may have changed since, so test its `stops_writes` again.
-        if self.is_fenced()
-            && let Some(Divergence { reason, stops_writes: true }) = self.divergence()
-        {
-            return Err(Error::Refused { code: Code::FailedPrecondition as i32, message: reason });
-        }
-        Ok(())
+        if self.is_fenced() { self.check_writable() } else { Ok(()) }
     }
 
-    /// Fails if a divergence has stopped the cluster's writes, or the member was set to read-only.
+    /// Refuses a write while the cluster is suspended.
     pub(super) fn check_writable(&self) -> Result<()> {
-        self.check_not_diverged()?;
-        if !self.is_read_only.load(Ordering::Acquire) {
-            return Ok(());
-        }
-        Err(Error::Refused { code: Code::FailedPrecondition as i32, message: lock(&self.read_only_reason).clone() })
+        self.suspension().map_or(Ok(()), |message| Err(Error::Refused { code: Code::FailedPrecondition as i32, message }))
+    }
+
+    /// Refuses a linearizable read or a renewal while the cluster is suspended. The error is that of an outage, so that clients try other
+    /// members, and mirrors and sessions keep trying.
+    pub(super) fn check_current(&self) -> Result<()> {
+        self.suspension().map_or(Ok(()), |reason| Err(Error::Unavailable(Outage::ReadOnly(reason))))
     }
 }

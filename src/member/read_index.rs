@@ -57,6 +57,16 @@ impl ReadIndex {
         self.member_barrier().await
     }
 
+    /// The [`barrier`](Self::barrier) for a client's read of keys or leases.
+    ///
+    /// # Errors
+    /// Also `Unavailable` while the cluster is [suspended](super::node_controls).
+    pub async fn data_barrier(&self) -> Result<()> {
+        self.ctx.controls.check_current()?;
+        self.barrier().await?;
+        self.ctx.controls.check_current()
+    }
+
     /// Like [`barrier`](Self::barrier), but also allowed on a learner.
     pub async fn member_barrier(&self) -> Result<()> {
         self.ctx.check_running()?;

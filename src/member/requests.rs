@@ -227,7 +227,7 @@ impl Member {
         txn::check_txn(request, self.options.max_txn_ops)?;
         self.ctx.check_not_quarantined()?;
         if !txn::is_serializable(request) {
-            self.reads.barrier().await?;
+            self.reads.data_barrier().await?;
         }
         self.ctx.check_running()?;
 
@@ -332,7 +332,7 @@ impl Member {
         if request.serializable {
             self.ctx.check_running()?;
         } else {
-            self.reads.barrier().await?;
+            self.reads.data_barrier().await?;
         }
 
         // Checked again after the read, because permissions may have changed meanwhile.
@@ -358,6 +358,7 @@ impl Member {
         if serializable {
             self.ctx.check_running()?;
         } else {
+            self.ctx.controls.check_current()?;
             self.reads.member_barrier().await?;
         }
 

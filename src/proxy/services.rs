@@ -34,7 +34,7 @@ use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREA
 use crate::budget::memory::Ticket;
 use crate::client::{Client, read_within, write_within};
 use crate::config::Config;
-use crate::error::{ApplyError, Error, Outage, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::net::channel::STREAM_WINDOW;
 use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
@@ -311,14 +311,7 @@ impl Proxy {
     /// Forwards a read. With `orders_reads`, every read is made linearizable, so that none goes back in time.
     async fn forward_range(&self, client: &Client, request: RangeRequest) -> Result<RangeResponse> {
         let serializable = request.serializable && !self.orders_reads;
-        client.range(RangeRequest { serializable, ..request }).await.map_err(|err| match err {
-            // The node has refused the read at once, because its probes find no quorum. Change the code: after `Unavailable`, etcd's Go
-            // client would retry the read for seconds, instead of showing the error.
-            Error::Unavailable(outage @ Outage::ReadOnly(_)) => {
-                Error::Refused { code: Code::FailedPrecondition as i32, message: outage.to_string() }
-            }
-            err => err,
-        })
+        client.range(RangeRequest { serializable, ..request }).await.map_err(crate::api::without_retry)
     }
 
     async fn range_stream(&self, call: CallInfo, request: RangeRequest) -> Result<Responses<RawMessage>> {

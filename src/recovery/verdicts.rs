@@ -328,7 +328,7 @@ impl ServerProfile {
             _ => "Both clusters belong to this deployment, and neither was meant to replace the other",
         };
         let effect = if rival.stops_writes {
-            "This side keeps its data, and takes no writes until an operator has chosen a side"
+            "This side keeps its data, and answers only serializable reads until an operator has chosen a side"
         } else {
             "This side goes on. The other side has writes that it lacks, but no quorum, and keeps its data"
         };

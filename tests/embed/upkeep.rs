@@ -93,7 +93,10 @@ async fn cluster_is_restored_from_backup() {
         assert!(early.is_err(), "{early:?}");
         until_access(&node, Access::ReadOnly).await;
         let refused = node.client().key("volumes/c").put("of the old one").await;
-        assert_eq!(refused.as_ref().map_err(Error::kind).err(), Some(ErrorKind::Unavailable), "{refused:?}");
+        let refused = refused.unwrap_err();
+        // A server that has stopped for the divergence says so itself.
+        let is_diverged = refused.kind() == ErrorKind::FailedPrecondition && refused.to_string().contains("has diverged");
+        assert!(is_diverged || refused.kind() == ErrorKind::Unavailable, "{refused:?}");
         node.shutdown().await.unwrap();
         std::fs::remove_dir_all(&configs[*at].data_dir).unwrap();
     }

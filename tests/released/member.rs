@@ -50,7 +50,15 @@ impl Member {
             }
             // An open port is not enough: a member with `auto` closes it once more before its server starts.
             let mut probe = Clients::lazy(&self.url, PROBE);
-            let read = probe.kv.range(pb::RangeRequest { key: "a".into(), ..Default::default() });
+            let read = async {
+                match probe.kv.range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await {
+                    // A side that has stopped still confirms its member list with a quorum.
+                    Err(refusal) if refusal.message().contains("has diverged") => {
+                        probe.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.map(drop)
+                    }
+                    read => read.map(drop),
+                }
+            };
             if let Ok(Ok(_)) = tokio::time::timeout(PROBE, read).await {
                 return Clients::connect(&self.url).await;
             }

@@ -102,17 +102,29 @@ async fn hash(user: &User) -> Value {
 
 /// Checks that the sample's keys, leases and alarms are intact.
 async fn check_data(user: &User, expected: &Value) {
+    check_local_data(user, expected).await;
+    check_leases(user, expected).await;
+}
+
+/// Checks what a member tells even if its cluster has diverged.
+async fn check_local_data(user: &User, expected: &Value) {
     let found = hash(user).await;
     for what in ["revision", "compact_revision", "hash"] {
         assert_eq!(found[what], expected[what], "{what}: {found}");
     }
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, ..Default::default() };
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), count_only: true, serializable: true, ..Default::default() };
     assert_eq!(user.kv().range(all).await.unwrap().into_inner().count, expected["keys"]);
 
     let leases = user.lease().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
-    let expected_leases = expected["leases"].as_array().unwrap();
-    assert_eq!(leases.len(), expected_leases.len());
-    for expected in expected_leases {
+    assert_eq!(leases.len(), expected["leases"].as_array().unwrap().len());
+
+    let alarms = user.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
+    let alarms: Vec<i32> = alarms.iter().map(|alarm| alarm.alarm).collect();
+    assert_eq!(json!(alarms), expected["alarms"]);
+}
+
+async fn check_leases(user: &User, expected: &Value) {
+    for expected in expected["leases"].as_array().unwrap() {
         let id = i64::from_str_radix(expected["id"].as_str().unwrap(), 16).unwrap();
         let lease = user.lease().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().into_inner();
         assert_eq!(lease.granted_ttl, expected["granted"]);
@@ -121,10 +133,6 @@ async fn check_data(user: &User, expected: &Value) {
         let left = expected["remaining"].as_i64().unwrap();
         assert!((left - 60..=left + CHECKPOINTS).contains(&lease.ttl), "{} seconds are left of {expected}", lease.ttl);
     }
-
-    let alarms = user.maintenance().alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
-    let alarms: Vec<i32> = alarms.iter().map(|alarm| alarm.alarm).collect();
-    assert_eq!(json!(alarms), expected["alarms"]);
 }
 
 async fn check_members(user: &User, expected: &Value) {
@@ -551,7 +559,7 @@ async fn diverged_members_keep_their_verdicts_and_forks() {
             until_reported(address, "diverged").await;
             let refusal = put(&user, "new").await.unwrap_err();
             assert!(refusal.message().contains("diverged"), "{refusal}");
-            check_data(&user, &expected).await;
+            check_local_data(&user, &expected).await;
             check_members(&user, &expected).await;
         }
     }
@@ -584,6 +592,7 @@ async fn diverged_members_keep_their_verdicts_and_forks() {
     }
     let user = User::nobody(&channel(DIVERGED[0].1));
     harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
+    check_leases(&user, &expected).await;
 }
 
 #[tokio::test]

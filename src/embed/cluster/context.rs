@@ -430,10 +430,10 @@ impl NodeContext {
         }
     }
 
-    /// Blocks this server's writes while `older_cluster_reason` gives a reason, and unblocks them otherwise.
+    /// Suspends this node's server while `older_cluster_reason` gives a reason.
     fn update_writability(&self) {
         if let Some(member) = self.member() {
-            member.controls().set_read_only(self.older_cluster_reason().as_deref());
+            member.controls().set_older_cluster(self.older_cluster_reason());
         }
     }
 

@@ -259,7 +259,8 @@ impl StoreProber {
                             self.last = Some(endpoint);
                             self.check_writes(alarms)
                         }
-                        Err(failure) => failure,
+                        // The servers of a suspended cluster refuse the probe's read.
+                        Err(failure) => self.suspension().filter(|_| can_read).map_or(failure, Probe::Refused),
                     };
 
                     *kv = can_read;
@@ -273,8 +274,14 @@ impl StoreProber {
                 () = tokio::time::sleep(UPDATE_INTERVAL), if !probe.is_terminated() => tracker.passed(began.elapsed()),
             }
             // Reached only when a probe has ended or is still in flight. The other branches do not change the availability.
-            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(), tracker.is_unreadable());
+            let is_unreadable = tracker.is_unreadable() || (tracker.access == Access::ReadOnly && self.suspension().is_some());
+            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(), is_unreadable);
         }
+    }
+
+    /// The reason that the cluster is suspended, if it has met an older or a diverged one.
+    fn suspension(&self) -> Option<String> {
+        self.targets.node.as_ref()?.read_only_reason()
     }
 
     /// The slowdown, if this is a client node of a large cluster.
@@ -290,7 +297,7 @@ impl StoreProber {
         }
 
         // Writes are also refused without an alarm: after meeting an older or a diverged cluster, and while too many disks are full.
-        if let Some(reason) = self.targets.node.as_ref().and_then(|node| node.read_only_reason()) {
+        if let Some(reason) = self.suspension() {
             return Probe::Refused(reason);
         }
         self.alarms.clone().or_else(|| self.full_quorum()).unwrap_or(Probe::Good)

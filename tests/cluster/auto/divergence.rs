@@ -35,13 +35,16 @@ async fn until_metric(member: &Member, sample: &str) {
     until(&format!("{} reports {sample}", member.name), has_sample).await;
 }
 
-/// Checks that these members report a divergence, are not ready, and take no write.
+/// Checks that these members report a divergence, are not ready, and answer only serializable reads.
 async fn assert_fenced(members: &[Member]) {
     for member in members {
         until_metric(member, "quorate_diverged 1").await;
         until("the member is not ready", async || get(member, "/readyz").is_some_and(|response| response.status == 503)).await;
         let refusal = member.client().reconnect().put("key", "refused").await.unwrap_err();
         assert!(refusal.message().contains("has diverged"), "{refusal}");
+        let refusal = member.client().reconnect().get("key").await.unwrap_err();
+        assert!(refusal.code() == tonic::Code::FailedPrecondition && refusal.message().contains("has diverged"), "{refusal}");
+        member.client().reconnect().get_serializable("key").await.unwrap();
     }
 }
 
@@ -92,6 +95,8 @@ async fn diverged_cluster(recovered: &'static str, old: &'static str) -> Cluster
     assert!(refusal.contains("m1, m2 (a quorum)"), "{refusal}");
     until_held(&cluster[..1], recovered).await;
     until_held(&cluster[1..], old).await;
+    // An operator can save a side before choosing.
+    run(Command::new(binary()).args(["backup", "save", "--endpoints", &cluster[1].url()]).arg(cluster.path("saved")));
     cluster
 }
 
