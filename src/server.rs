@@ -56,7 +56,8 @@ use crate::util::sync::lock;
 
 use damaged_state::Cancellation;
 
-pub(crate) use bootstrap::{IdScheme, Promotion, bootstrap_identity, initial_members};
+pub(crate) use bootstrap::{IdScheme, Promotion, bootstrap_identity, initial_members, is_initial_cluster_running};
+pub(crate) use discovery::discover;
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
 #[cfg(feature = "testing")]

@@ -171,7 +171,11 @@ impl Machine for Host<'_> {
         let mut tls = Tls::open(config)?;
         tls.open_generated(config)?;
         let reason = Reason { label: None, text: "asking the other members".into() };
-        let notes = NodeNotes { is_auto: true, has_backup_store: self.member.options.backups().is_some(), ..NodeNotes::default() };
+        let notes = NodeNotes {
+            is_auto: self.member.options.is_auto,
+            has_backup_store: self.member.options.backups().is_some(),
+            ..NodeNotes::default()
+        };
         let unknown_member_id = 0;
         let mut waiting = Waiting::start(config, &tls, unknown_member_id, reason, notes).await?;
         waiting.serve_peers(config, &tls, |router| standalone_router(router, &self.member.port.handler())).await?;

@@ -1,4 +1,4 @@
-//! Decides whether members that have no data may restore their cluster from its backup store, without an operator.
+//! Decides whether members that have no data may start empty, or restore their cluster from its backup store without an operator.
 //!
 //! The caller polls a [`StoreSurvey`], which takes three steps:
 //! 1. It reads the store's *ends*: the list of its backups, and the position at which each shipped log ends.
@@ -12,7 +12,8 @@
 //! | timelines that have not diverged | restore the latest state |
 //! | a heartbeat or a log that still changes | wait for the operator, even after the changes stop: another deployment uses the store |
 //! | anything that [`choice`] refuses, or a latest state from a copy of the cluster on other machines | wait for the operator |
-//! | no answer, or no directory, which may be a missing mount | wait |
+//! | no answer | wait |
+//! | no directory | wait if the caller restores by itself, or the place looks like an unmounted share; otherwise bootstrap |
 //!
 //! # Invariants
 //! - A cluster counts as gone only after the quiet time, which is more than two periods of the heartbeat.
@@ -20,7 +21,8 @@
 //! # Caveats
 //! - A cluster without continuous backups has no heartbeat, and neither has a cluster that cannot reach its store. Both look stopped.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use tokio::runtime::Handle;
@@ -33,7 +35,7 @@ use super::keys::as_damage;
 use super::reader::{OpenStore, StoreReader};
 use super::store::{BackupStore, is_missing};
 use super::watch::Watch;
-use crate::config::{BackupConfig, RestoreOptions};
+use crate::config::{BackupConfig, BackupLocation, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
 
@@ -107,6 +109,22 @@ pub(crate) enum Finding {
     Wait(String),
 }
 
+impl Finding {
+    /// The finding for a caller that does not restore by itself. `remedy` tells the operator how to restore.
+    pub fn without_restore(self, remedy: &str) -> Finding {
+        let Finding::Restore(point) = self else { return self };
+        Finding::Wait(backups_exist(point.revision, remedy))
+    }
+}
+
+/// The reason that no empty cluster starts beside backups.
+pub(crate) fn backups_exist(revision: i64, remedy: &str) -> String {
+    format!(
+        "the backup store has a cluster's data up to revision {revision}, so no empty cluster starts. If its disks are only late, mount \
+         them. If they are lost, {remedy}. To start empty, move the backups away, or name another store"
+    )
+}
+
 /// Observes a store. Dropping it cancels its requests.
 pub(crate) struct StoreSurvey {
     open: OpenStore,
@@ -122,23 +140,26 @@ pub(crate) struct StoreSurvey {
     /// The id of a cluster that was seen running while the caller had no data, or 0. The caller persists this value, and sets it again
     /// after a restart.
     pub seen_running: u64,
+    /// The store's directory, if a first start may create it.
+    creatable: Option<PathBuf>,
 }
 
 impl StoreSurvey {
-    /// Checks the settings, without contacting the store.
+    /// Checks the settings, without contacting the store. `restores` says whether the caller restores by itself.
     ///
     /// # Errors
     /// `Config`.
-    pub fn new(config: &BackupConfig, own_urls: Vec<String>) -> Result<StoreSurvey> {
+    pub fn new(config: &BackupConfig, own_urls: Vec<String>, restores: bool) -> Result<StoreSurvey> {
         let open = OpenStore::new(config)?;
         Ok(StoreSurvey {
-            open,
             own_urls,
             reader: StoreReader::default(),
             last: None,
             watch: Watch::new(&[]),
             waiting: None,
             seen_running: 0,
+            creatable: (!restores && !BackupLocation::is_object_store(&config.dir)).then(|| open.store.path("")),
+            open,
         })
     }
 
@@ -163,6 +184,7 @@ impl StoreSurvey {
 
         match outcome {
             Ok((ends, finding)) => self.observe(ends, finding, began.elapsed()),
+            Err(error) if is_missing(&error) && self.creatable.as_deref().is_some_and(is_new_place) => Finding::Empty,
             Err(error) => {
                 // Restart the quiet time: while the store was failing, a running cluster may have been unable to write its heartbeat too.
                 self.last = None;
@@ -209,6 +231,15 @@ impl StoreSurvey {
     }
 }
 
+/// Whether a directory is missing for another reason than a missing mount. The mount point of an unmounted share is an empty directory of
+/// its parent's file system.
+fn is_new_place(dir: &Path) -> bool {
+    let Ok(dir) = std::path::absolute(dir) else { return false };
+    let Some(existing) = dir.ancestors().find(|path| path.exists()).filter(|path| *path != dir) else { return false };
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    existing.read_dir().is_ok_and(|mut entries| entries.next().is_some() || device(existing) != existing.parent().and_then(device))
+}
+
 /// Returns the store's ends (the backups, and the end of each log), and the resulting finding. If `last` found a state to restore and the
 /// ends are unchanged, its finding is reused, so that the log's segments are not listed again.
 pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
@@ -251,7 +282,7 @@ mod tests {
     const CLUSTER: u64 = 7;
 
     fn survey() -> StoreSurvey {
-        StoreSurvey::new(&BackupConfig::new("unread"), Vec::new()).unwrap()
+        StoreSurvey::new(&BackupConfig::new("unread"), Vec::new(), true).unwrap()
     }
 
     fn quiet_time() -> Duration {
@@ -263,6 +294,18 @@ mod tests {
         let heartbeat = Some(Heartbeat { at_ms, period: heartbeat::PERIOD_MAX, ..Heartbeat::default() });
         let ends = Catalog { logs: [((CLUSTER, 1), StoredLog { heartbeat, ..StoredLog::default() })].into(), ..Catalog::default() };
         survey.observe(ends, Finding::Empty, read_time) == Finding::Empty
+    }
+
+    #[tokio::test]
+    async fn missing_directory_is_a_first_start_unless_it_lies_below_a_bare_mount_point() {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir(home.path().join("mount")).unwrap();
+        for (path, restores, starts) in
+            [("backups", false, true), ("a/b", false, true), ("mount/b", false, false), ("backups", true, false)]
+        {
+            let finding = StoreSurvey::new(&BackupConfig::new(home.path().join(path)), Vec::new(), restores).unwrap().poll().await;
+            assert_eq!(finding == Finding::Empty, starts, "{path}: {finding:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -355,6 +355,18 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
     Ok(identity.clone())
 }
 
+/// Whether another initial member runs the cluster that this member would bootstrap.
+///
+/// # Errors
+/// `Config`.
+pub(crate) async fn is_initial_cluster_running(config: &Config, connector: &ChannelConnector) -> Result<bool> {
+    let peer_urls = config.advertised_peer_urls(&config.listen_peer_urls);
+    let id_by = |ids| bootstrap_identity(config, &peer_urls, ids).map(|identity| identity.cluster_id);
+    let ids = [id_by(IdScheme::Sha1)?, id_by(IdScheme::Sha256)?];
+    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &config.name), connector, Purpose::Evidence).collect().await;
+    Ok(answers.iter().any(|(_, answer)| answer.as_ref().is_ok_and(|reply| ids.contains(&reply.cluster_id))))
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;

@@ -34,7 +34,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// # Errors
 /// `Config` if the size key is missing or invalid, the cluster is full, or two members share a name; `PermissionDenied`; `Stopped` if
 /// startup was cancelled.
-pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Option<Config>> {
+pub(crate) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Sync)) -> Result<Option<Config>> {
     let Discovery { token, endpoints, srv, .. } = &config.discovery;
     if !srv.is_empty() {
         #[cfg(feature = "dns")]

@@ -40,7 +40,7 @@ use crate::recovery::arbiter::Arbiter;
 use crate::recovery::lifecycle::{Facts, Obstacle, OldPeer, Peers, Step as DataStep, Subject};
 use crate::recovery::rebuild;
 use crate::runtime::environment::{self, Fault, has_planted_bug};
-use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
+use crate::server::{IdScheme, Server, bootstrap_identity, discover, is_blank, is_initial_cluster_running};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
 use crate::util::shortage::outlast;
@@ -62,6 +62,10 @@ const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for a join, in election timeouts. If a member is still registered at the joiner's URLs, the leader first waits three election
 /// timeouts to hear from that member.
 const JOIN_TIMEOUTS: u32 = 15;
+
+/// How an operator restores standalone members.
+const RESTORE_BY_HAND: &str = "stop the members, and run `quorate restore STORE --latest --rejoin` on each, with its --name, --data-dir, \
+                               --initial-cluster and --initial-cluster-token";
 
 /// The ports and the server of a process. The simulation replaces them.
 pub(crate) trait Machine {
@@ -138,7 +142,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         if password.as_ref().is_some_and(|password| password.0.trim() != password.0) {
             tracing::warn!("the root password begins or ends with whitespace, which is a part of it");
         }
-        self.options.backups().map(|store| StoreSurvey::new(store, Vec::new())).transpose()?;
+        self.options.backups().map(|store| StoreSurvey::new(store, Vec::new(), self.options.restores)).transpose()?;
 
         let stop = self.stop;
         loop {
@@ -191,12 +195,36 @@ impl<M: Machine> Lifecycle<'_, M> {
         // Finish installing a recovered member, if a crash has interrupted that.
         when_unlocked(|| directory::install_recovered(config)).await?;
 
+        if config.initial_cluster_state == ClusterState::New && self.options.backups().is_some() {
+            self.await_first_start().await?;
+        }
+
         // A new cluster with a root password must not serve clients until it has enabled authentication.
         let enables_login = config.initial_cluster_state == ClusterState::New && has_password;
         if enables_login && when_unlocked(|| directory::read(config)).await? == Content::Empty {
             directory::begin_first_start(config)?;
         }
         Ok(StartMode::Ordinary)
+    }
+
+    /// Holds back an empty member without `auto` until the backup store shows that its cluster is new. A member that starts after the
+    /// others finds their backups there, so it goes on if one of them runs.
+    async fn await_first_start(&mut self) -> Result<()> {
+        let config = self.config;
+        let mut survey = None;
+        while when_unlocked(|| directory::read(config)).await? == Content::Empty {
+            let Finding::Wait(reason) = self.survey_store(&mut survey).await? else { break };
+            let connector = self.machine.listen().await?;
+            let discovered = discover(config, &|| false).await?;
+            if is_initial_cluster_running(discovered.as_ref().unwrap_or(config), &connector).await? {
+                break;
+            }
+            if self.show(&reason) {
+                tracing::warn!(reason, "waiting for a cluster");
+            }
+            sleep(STORE_POLL).await;
+        }
+        Ok(())
     }
 
     /// Repeats [`attempt`](Self::attempt) until the member may start. Meanwhile the peer port answers the other members.
@@ -388,24 +416,11 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
-        // With `--restore=auto` (`restores`), begin to observe the backup store. `seen_running` is the id of a cluster that was seen
-        // writing to the store, or 0. This member must never restore that cluster by itself.
-        if self.options.restores && store.is_none() {
-            let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
-            store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config)?;
-        }
         // The state to restore; `None` if the cluster starts empty.
-        let point = match store {
-            Some(store) => match store.poll().await {
-                Finding::Empty => None,
-                Finding::Restore(point) => Some(point),
-                Finding::Wait(why) => {
-                    // Remember `seen_running` across restarts.
-                    directory::set_seen_running(self.config, store.seen_running)?;
-                    return Ok(Attempt::Wait(format!("restore is auto: {why}"), STORE_POLL));
-                }
-            },
-            None => None,
+        let point = match self.survey_store(store).await? {
+            Finding::Empty => None,
+            Finding::Restore(point) => Some(point),
+            Finding::Wait(why) => return Ok(Attempt::Wait(why, STORE_POLL)),
         };
 
         // The store may have taken long to answer, so the members are asked last.
@@ -429,6 +444,30 @@ impl<M: Machine> Lifecycle<'_, M> {
         let identity = bootstrap_identity(&config, &[], IdScheme::Sha1)?;
         directory::create(&config, Identity { incarnation: environment::random().max(1), ..identity })?;
         Ok(Attempt::Admitted(StartMode::Bootstrap(config.member_ids)))
+    }
+
+    /// Reads the backup store, if there is one, before a cluster is created. `survey` keeps the observations between the calls.
+    async fn survey_store(&self, survey: &mut Option<StoreSurvey>) -> Result<Finding> {
+        let Some(store) = self.options.backups() else { return Ok(Finding::Empty) };
+        let survey = match survey {
+            Some(survey) => survey,
+            None => {
+                let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
+                let survey = survey.insert(StoreSurvey::new(store, own_urls, self.options.restores)?);
+                // This member must never restore a cluster by itself that it has seen writing to the store, even before a restart.
+                survey.seen_running = directory::seen_running(self.config)?;
+                survey
+            }
+        };
+
+        let finding = survey.poll().await;
+        if !self.options.restores {
+            return Ok(finding.without_restore(RESTORE_BY_HAND));
+        }
+        if matches!(finding, Finding::Wait(_)) {
+            directory::set_seen_running(self.config, survey.seen_running)?;
+        }
+        Ok(finding)
     }
 
     /// Returns a new [reserved id](super#reserved-ids) for each member, by name, or `None` unless all members were empty at one moment. Two

@@ -358,7 +358,7 @@ async fn wiped_cluster_restores_itself_with_its_users() {
     }
 
     // A missing directory may be a missing mount.
-    until_waiting(&cluster[1], "restore is auto").await;
+    until_waiting(&cluster[1], "the backup store").await;
     fs::create_dir(&store).unwrap();
     until_ready(&cluster).await;
     let revision = root(&cluster[0]).await.put("key", "kept").await.unwrap().header.unwrap().revision;
@@ -379,7 +379,47 @@ async fn wiped_cluster_restores_itself_with_its_users() {
 
     cluster.iter_mut().for_each(wipe);
     cluster.iter_mut().for_each(|member| member.spawn_with(&["--restore=never"]));
+    until_waiting(&cluster[1], "run `quorate restore STORE --latest --rejoin`").await;
+
+    // A share that is mounted too late looks like an empty store.
+    let hidden = store.with_extension("hidden");
+    fs::rename(&store, &hidden).unwrap();
+    fs::create_dir(&store).unwrap();
+    until_ready(&cluster).await;
+    cluster.iter_mut().for_each(Member::kill);
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(&hidden, &store).unwrap();
+    cluster.iter_mut().for_each(|member| member.spawn_with(&["--restore=never"]));
     until_logged("backups of an earlier one", || cluster.iter().map(Member::recent_log).collect()).await;
+}
+
+#[tokio::test]
+async fn members_without_auto_join_beside_their_backups_but_do_not_start_empty() {
+    let mut cluster =
+        Cluster::builder(Kind::subject().program()).flag("--initial-cluster-state=new").flag("--backup-continuous=100ms").build();
+    fs::create_dir(cluster.path("mount")).unwrap();
+    let store = cluster.path("mount/backups");
+    cluster.iter_mut().for_each(|member| member.add_flag(format!("--backup-store={}", store.display())));
+    cluster[..2].iter_mut().for_each(Member::spawn);
+    until_waiting(&cluster[0], "mount it, or create it").await;
+    fs::create_dir(&store).unwrap();
+    until_ready(&cluster[..2]).await;
+    let saved = format!("\nquorate_backup_saved_revision {}\n", put(&cluster[0], "kept").await);
+    until("the put is saved", async || cluster[..2].iter().any(|member| get(member, "/metrics").unwrap().body.contains(&saved))).await;
+    cluster[2].spawn();
+    assert_cluster(&cluster).await;
+
+    cluster.iter_mut().for_each(wipe);
+    cluster.iter_mut().for_each(Member::spawn);
+    for member in cluster.iter() {
+        until_waiting(member, "run `quorate restore STORE --latest --rejoin`").await;
+    }
+
+    // The cluster is recreated on purpose.
+    fs::rename(&store, store.with_extension("old")).unwrap();
+    fs::create_dir(&store).unwrap();
+    until_ready(&cluster).await;
+    assert_eq!(put(&cluster[0], "new").await, 2);
 }
 
 #[tokio::test]

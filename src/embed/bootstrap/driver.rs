@@ -132,8 +132,8 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Starts the driver on the current runtime. `join` is the configured list, which may differ from the list in effect. With `is_auto`,
-    /// the number of servers follows from the number of machines. With `restores`, the bootstrap waits until the backup store is checked.
-    pub fn start(mut paxos: PaxosNode, join: &[String], is_auto: bool, restores: bool, saver: Saver, dialer: &Dialer) -> Driver {
+    /// the number of servers follows from the number of machines. With `has_store`, the bootstrap waits until the backup store is checked.
+    pub fn start(mut paxos: PaxosNode, join: &[String], is_auto: bool, has_store: bool, saver: Saver, dialer: &Dialer) -> Driver {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
             .unwrap_or_else(|| BootstrapProgress::Waiting(WaitCause::Other, "the node has just started".into()));
@@ -151,7 +151,7 @@ impl Driver {
         let (task_sender, restore_task) = watch::channel(RestoreTask::Idle);
         // Neither propose nor support a cluster until the backup store has been checked. A node that is forbidden to bootstrap can only
         // join a cluster, and needs no check.
-        if restores && !paxos.is_forbidden() {
+        if has_store && !paxos.is_forbidden() {
             restore.send_replace(LocalRestore::checking());
             paxos.set_mandate(Mandate::None);
         }

@@ -1,23 +1,25 @@
-//! Decides whether a bootstrap waits, starts empty or restores, and which node restores. Each node with `KV_RESTORE=auto` reports its
+//! Decides whether a bootstrap waits, starts empty or restores, and which node restores. Each node with a backup store reports its
 //! *source*: the latest state in its backup store. Pure logic; `recovery::self_restore` does the work.
 //!
 //! | reports from the nodes that are listed in `JOIN`, and that answer | outcome |
 //! |---|---|
 //! | a *doubt* (a reason to wait), or different histories | all wait |
 //! | no backup | an empty cluster |
-//! | backups of one history | an eligible node with the latest state restores it, and only that node's proposals are supported |
+//! | backups of one history | an eligible node with that state and `KV_RESTORE=auto` restores it, and only its proposals are supported |
+//! | such backups, but no such node | all wait |
 //!
 //! Nodes may disagree for a moment, and two may restore. That wastes work, but Paxos still chooses only one cluster.
 
 use std::cmp::Reverse;
 
 use super::paxos::{Decision, Mandate, NodeInfo};
+use crate::backup::backups_exist;
 use crate::proto::node::RestoreReport;
 
 /// A node's own progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocalRestore {
-    /// `None` unless the node has `KV_RESTORE=auto`, and may bootstrap.
+    /// `None` unless the node has a backup store, and may bootstrap.
     pub report: Option<RestoreReport>,
     /// The restored cluster that is complete on this node's disk, and has the store's latest state.
     pub staged: Option<Decision>,
@@ -43,7 +45,7 @@ pub(crate) enum RestoreTask {
     Build { servers: usize },
 }
 
-/// A listed node that is ready to bootstrap, and has `KV_RESTORE=auto`.
+/// A listed node that is ready to bootstrap, and has a backup store.
 pub(super) struct Participant<'a> {
     pub who: NodeInfo,
     pub report: &'a RestoreReport,
@@ -84,9 +86,13 @@ impl InitialState {
         let able = sources().filter(|(node, source)| node.report.may_build && source.index == latest.index);
         match able.min_by_key(|(node, _)| (Reverse(node.report.is_building), node.report.failures, node.who.node)) {
             Some((builder, _)) => InitialState::Restore { builder: builder.who.clone(), revision: latest.revision },
-            None => InitialState::Wait(format!(
-                "node {holder} has the latest backup, but no node that has it is eligible (KV_ELIGIBLE) and reaches itself at JOIN"
-            )),
+            None => {
+                let remedy = format!(
+                    "stop node {holder}, {by_hand} there, and start it; or set KV_RESTORE=auto on it, if it is eligible (KV_ELIGIBLE) and \
+                     reaches itself at JOIN"
+                );
+                InitialState::Wait(backups_exist(latest.revision, &remedy))
+            }
         }
     }
 
@@ -105,7 +111,7 @@ impl InitialState {
     pub fn description(&self) -> Option<String> {
         match self {
             InitialState::Empty => None,
-            InitialState::Wait(why) => Some(format!("KV_RESTORE is auto, and {why}")),
+            InitialState::Wait(why) => Some(why.clone()),
             InitialState::Restore { builder, revision } => Some(format!(
                 "KV_RESTORE is auto, and node {} is chosen to restore revision {revision} from the backup store",
                 builder.name

@@ -152,7 +152,8 @@ impl NodeParts {
 
         let dir = Arc::new(dir);
         let (saver, thread) = Saver::start(dir.clone())?;
-        let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), config.auto_restore, saver.clone(), &security.dialer);
+        let has_store = config.backup.is_some();
+        let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), has_store, saver.clone(), &security.dialer);
         let record = RecordStore::new(file, saver);
         let node = Arc::new(NodeContext::new(config, is_supervised, is_drained, driver, security.dialer.clone(), record));
         if let Some(verdicts) = verdicts {

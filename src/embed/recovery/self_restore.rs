@@ -1,4 +1,5 @@
-//! `KV_RESTORE=auto`: nodes that would bootstrap an empty cluster restore the latest state in their backup store instead.
+//! Nodes that would bootstrap an empty cluster first read their backup store. If it has backups they wait, or with `KV_RESTORE=auto` they
+//! restore its latest state.
 //!
 //! *The store* is the backup store here, and a node is *listed* if it is in `JOIN`.
 //!
@@ -80,19 +81,16 @@ impl<'a> SelfRestore<'a> {
     }
 
     /// Surveys the store, and restores when the bootstrap asks for that. Returns `Ok` only if the store has changed since this node staged
-    /// a cluster. The node must then open its directory again, which discards the staged cluster if that is safe. Without `KV_RESTORE=auto`
-    /// and a store, this function never returns.
+    /// a cluster. The node must then open its directory again, which discards the staged cluster if that is safe. Without a store,
+    /// this function never returns.
     ///
     /// # Errors
     /// `Config` for the store's settings; `Stopped` if the bootstrap's driver is gone; the errors of [`restore::candidate`].
     pub async fn run(&mut self) -> Result<()> {
         let config = self.config;
-        let backup = match &config.backup {
-            Some(backup) if config.auto_restore => backup,
-            _ => return pending().await,
-        };
+        let Some(backup) = &config.backup else { return pending().await };
 
-        let mut survey = StoreSurvey::new(backup, self.config.join_urls())?;
+        let mut survey = StoreSurvey::new(backup, config.join_urls(), config.auto_restore)?;
         // `seen_running` is the id of a cluster that the store has shown to be running, or 0. It is kept on disk, so that the node does not
         // take that cluster for lost after a restart.
         survey.seen_running = self.node.record.file().seen_running;
@@ -213,8 +211,8 @@ impl<'a> SelfRestore<'a> {
     /// caller must have checked that it was restored from `latest`. `is_building` says that this node is restoring the state, or has done
     /// so.
     fn report(&self, latest: Option<&RestorePoint>, is_building: bool) {
-        // This node can be chosen as the builder, unless its task from the bootstrap says otherwise.
-        let may_build = *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
+        // A node with `KV_RESTORE=auto` can be chosen as the builder, unless its task from the bootstrap says otherwise.
+        let may_build = self.config.auto_restore && *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
         let report = RestoreReport { source: latest.map(source_of), is_building, may_build, failures: self.failures, doubt: String::new() };
         let staged = self.staged.as_ref().map(|staged| staged.decision.clone());
         self.node.driver.restore.send_replace(LocalRestore { report: Some(report), staged });

@@ -416,15 +416,16 @@ impl Status {
         // Only the phase before that is reported here; `failing_writes` reports the rest.
         if self.role == NodeRole::Starting && !self.notes.is_starting {
             let action = if self.notes.awaits_restore {
-                "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
-                 `quorate backup check STORE`, which tells what prevents the restore (docs/recovery.md)."
+                "If the reason says what to do, do that. Otherwise wait a minute while the nodes check the backup store and restore. If this \
+                 lasts, start all nodes of `JOIN`, and run `quorate backup check STORE`, which tells what prevents the restore \
+                 (docs/recovery.md)."
             } else {
                 "If the reason says what to do, do that. Otherwise start the missing nodes. All need the same `JOIN` and the same token or \
                  CA, and must be able to reach each other's peer port."
             };
             return Some(critical("starting", "This node is waiting for its cluster", format!("Reason: {reason}."), action));
         }
-        // A `Waiting` member waits either for its cluster, with `--initial-cluster-state=auto` (`is_auto`), or to convert etcd's data.
+        // A `Waiting` member waits for its cluster (`is_auto`), for its backup store, or to convert etcd's data.
         if self.role == NodeRole::Waiting {
             let action = if self.notes.is_auto {
                 let store = match self.notes.has_backup_store {
@@ -436,6 +437,10 @@ impl Status {
                      reach each other's peer ports{store}. If the others' data is lost for good, `quorate cluster recover` shows what \
                      is left (docs/recovery.md)."
                 )
+            } else if self.notes.has_backup_store {
+                "If the reason says what to do, do that. Otherwise wait a minute while the member checks the backup store. If this lasts, \
+                 `quorate backup check STORE` tells what is in the store, or why it cannot be read (docs/recovery.md)."
+                    .into()
             } else {
                 "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md).".into()
             };

@@ -240,6 +240,17 @@ async fn remedy_dismisses_a_forgotten_server() {
     until_problems(&fleet, 0, &[]).await;
 }
 
+/// Wipes a sole server, which is given its backup store only after it has created a cluster.
+async fn start_empty_beside(fleet: &mut Fleet, store: &std::path::Path) {
+    fleet.wipe(&[0]);
+    let empty = tempfile::tempdir().unwrap();
+    fleet.set_all("KV_BACKUP_STORE", empty.path().to_str().unwrap());
+    fleet.start(&[0]);
+    until_problems(fleet, 0, &[]).await;
+    fleet.set_all("KV_BACKUP_STORE", store.to_str().unwrap());
+    fleet.restart(0).await;
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn remedies_make_a_backup_and_restore_a_stranded_one() {
@@ -247,18 +258,18 @@ async fn remedies_make_a_backup_and_restore_a_stranded_one() {
     let store = dir.path().join("store");
     fs::write(&store, "not a directory").unwrap();
     let mut fleet = fleet(1, 1);
-    fleet.set_all("KV_BACKUP_STORE", store.to_str().unwrap());
-    fleet.set_all("KV_BACKUP_SCHEDULE", "0 0 1 1 *");
     fleet.start(&[0]);
     put(&client_of(&fleet, 0)).await;
+    fleet.set_all("KV_BACKUP_STORE", store.to_str().unwrap());
+    fleet.set_all("KV_BACKUP_SCHEDULE", "0 0 1 1 *");
+    fleet.restart(0).await;
 
     let remedy = until_problem(&fleet, 0, "backup-failed", "backup save").await;
     fs::remove_file(&store).unwrap();
     run_remedy(&fleet, 0, &remedy, &[("DIR", store.to_str().unwrap())]).await;
     until_problems(&fleet, 0, &[]).await;
 
-    fleet.wipe(&[0]);
-    fleet.start(&[0]);
+    start_empty_beside(&mut fleet, &store).await;
     let remedy = until_problem(&fleet, 0, "stranded-backups", "quorate restore").await;
     fleet.kill(&[0]);
     run_remedy(&fleet, 0, &remedy, &[]).await;
@@ -277,8 +288,7 @@ async fn remedy_for_stranded_backups_includes_their_log() {
     fleet.start(&[0]);
     save(&fleet, "value").await;
 
-    fleet.wipe(&[0]);
-    fleet.start(&[0]);
+    start_empty_beside(&mut fleet, store.path()).await;
     let remedy = until_problem(&fleet, 0, "stranded-backups", "quorate restore").await;
     fleet.kill(&[0]);
     run_remedy(&fleet, 0, &remedy, &[]).await;

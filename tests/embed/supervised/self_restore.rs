@@ -152,6 +152,27 @@ async fn nodes_wait_for_a_missing_store_and_beside_a_running_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn nodes_without_the_setting_wait_beside_their_backups() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = plain_fleet(binary(), 3, 3, store.path());
+    fleet.set_all("KV_RESTORE", "");
+    fleet.start(&LISTED);
+    save(&fleet, "value").await;
+
+    fleet.wipe(&LISTED);
+    fleet.start(&LISTED);
+    for node in LISTED {
+        until_waiting(&fleet, node, "quorate restore STORE --latest --node --rejoin").await;
+    }
+
+    // The other remedy needs only one node.
+    fleet.set(1, "KV_RESTORE", "auto");
+    fleet.restart(1).await;
+    assert_value(&fleet, "value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn failed_restore_is_repeated_and_followed_by_a_backup() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = plain_fleet(binary(), 1, 1, store.path());
