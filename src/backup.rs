@@ -257,7 +257,7 @@ impl Backups {
                 }
             });
         }
-        if backups.maker.config.continuous.is_none() {
+        if backups.maker.config.interval().is_none() {
             return Ok(backups);
         }
         backups.supervised(server.metrics().counters.clone(), Subject::Member(server.member().clone()))
@@ -290,7 +290,7 @@ impl Backups {
     /// # Errors
     /// The same errors as [`start`](Self::start); also `Config` if continuous backups are configured.
     pub fn of(client: Client, config: BackupConfig) -> Result<Backups> {
-        if config.continuous.is_some() {
+        if config.interval().is_some() {
             return Err(Error::Config("continuous backups read the member's log, so they need `Backups::start`".into()));
         }
         Backups::run(BackupMaker::open(client, config, None, BackupScope::Member { timeline: None })?)
@@ -300,13 +300,14 @@ impl Backups {
     ///
     /// # Errors
     /// `Config` for invalid settings, and `Io` if no file descriptor is free.
-    pub(crate) fn of_node(client: Client, mut config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
+    pub(crate) fn of_node(client: Client, config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
+        let mut config = config.unattended();
         // `node.leads` tells a server (`Some`, even if it does not lead) from a client node (`None`), which runs no schedule.
         //
         // The `Expectation` decides which missing backups this node reports as overdue. Continuous backups need none, because only the
         // leader reports those.
         let is_only_server = node.leads.is_some() && client.last_members().len() == 1;
-        let expectation = config.continuous.is_none().then(|| Expectation::new(&config, counters.clone(), is_only_server));
+        let expectation = config.interval().is_none().then(|| Expectation::new(&config, counters.clone(), is_only_server));
         let expectation = expectation.transpose()?.map(Arc::new);
         if node.leads.is_none() {
             config.schedule = None;

@@ -50,14 +50,14 @@ pub(super) struct Agreement<'a> {
 
 impl<'a> Agreement<'a> {
     pub fn new(maker: &'a BackupMaker, member: &'a Member, shipper: Option<&'a Shipper>) -> Agreement<'a> {
-        let period = maker.config.continuous.map_or(heartbeat::PERIOD_MAX, heartbeat::period);
+        let period = maker.config.interval().map_or(heartbeat::PERIOD_MAX, heartbeat::period);
         Agreement { maker, member, shipper, period, wanted: Mutex::default() }
     }
 
     /// Runs until the future is dropped.
     pub async fn run(&self) {
         *self.member.counters().backups.setup() = Some(BackupSetup {
-            is_continuous: self.maker.config.continuous.is_some(),
+            is_continuous: self.maker.config.interval().is_some(),
             is_scheduled: self.maker.config.schedule.is_some(),
             keys: self.maker.store.keys().ids.iter().take(KEYS_MAX).copied().collect(),
             ..BackupSetup::default()

@@ -118,7 +118,7 @@ impl Subject {
 
 impl Supervisor {
     pub fn new(maker: Arc<BackupMaker>, counters: Arc<Counters>, subject: Subject) -> Result<Supervisor> {
-        let shipped = subject.member().zip(maker.config.continuous);
+        let shipped = subject.member().zip(maker.config.interval());
         let shipper = shipped.map(|(member, interval)| Shipper::new(maker.clone(), member.clone(), interval)).transpose()?;
         Ok(Supervisor { maker, counters, subject, shipper })
     }

@@ -79,7 +79,10 @@ mod tests {
         assert!(warnings("--backup-key-file=", &[], "").contains("--backup-key-file is empty"));
         assert!(warnings("", &[("ETCD_BACKUP_KEY_FILE", "")], "").contains("ETCD_BACKUP_KEY_FILE is empty"));
         assert!(warnings("", &[("KV_BACKUP_KEY_FILE", "key")], "").contains("reads ETCD_BACKUP_KEY_FILE"));
-        assert!(warnings("--backup-store=b --restore=auto --initial-cluster-state=auto", &[], "").contains("no backups are made"));
+        assert!(
+            warnings("--backup-store=b --backup-continuous=0s --restore=auto --initial-cluster-state=auto", &[], "")
+                .contains("no backups are made")
+        );
     }
 
     #[test]

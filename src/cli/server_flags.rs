@@ -157,7 +157,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(BACKUPS, "backup-store", Text, "", "Directory or object store URL for backups, shared by all members. The leader writes to it.", standalone.backup.dir = location),
     set!(BACKUPS, "backup-schedule", Text, "", "When to make backups: a cron expression in UTC, or @every 12h.", standalone.backup.schedule = optional_text),
     set!(BACKUPS, "backup-keep", Number, "5", "Keep the newest N backups; 0 keeps all.", standalone.backup.keep = uint),
-    set!(BACKUPS, "backup-continuous", Time, "0s", "Interval at which the committed log is shipped to backup-store, such as 5s. 0: never.", standalone.backup.continuous = interval),
+    set!(BACKUPS, "backup-continuous", Time, "", "Interval at which the committed log is shipped to backup-store. 0: never. Default: 5s, unless backup-schedule is set.", standalone.backup.continuous = interval),
     set!(BACKUPS, "backup-key-file", Text, "", "Path of a file from `quorate backup key`. Backups are encrypted with its first key.", standalone.backup.key_file = path),
     set!(BACKUPS, "restore", Text, "never", "'auto' to restore the latest state in backup-store instead of bootstrapping an empty cluster. Needs initial-cluster-state=auto.", standalone.restores = one_of(RESTORE_MODES)),
 
@@ -263,9 +263,9 @@ fn location(value: &str) -> Parsed<PathBuf> {
     Ok(value.trim().into())
 }
 
-/// Parses a duration; zero means never.
+/// Parses a duration that may be left empty.
 fn interval(value: &str) -> Parsed<Option<Duration>> {
-    Ok(Some(parse_duration(value)?).filter(|interval| !interval.is_zero()))
+    (!value.is_empty()).then(|| parse_duration(value)).transpose()
 }
 
 /// Parses a number; zero selects the default, as in etcd.

@@ -25,6 +25,9 @@ pub(crate) const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// The valid intervals of continuous backups.
 const CONTINUOUS_INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
 
+/// The interval of continuous backups for a node or a standalone member that is given only a store.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The default revision bump of a restore. It exceeds the number of revisions that any cluster writes between a backup and a failure.
 /// etcd's documentation recommends the same value.
 pub const BUMP_REVISION: u64 = 1_000_000_000;
@@ -55,8 +58,8 @@ pub struct BackupConfig {
     /// Object store options, which override the environment variables. Ignored for a directory.
     pub store_options: StoreOptions,
     /// When to make backups automatically: a cron expression of five fields (minute, hour, day, month, weekday), one of six fields with
-    /// seconds first, a name such as `@daily`, or an interval such as `@every 12h`. Times are in UTC. With `None`, backups are made only on
-    /// demand. Default: `None`.
+    /// seconds first, a name such as `@daily`, or an interval such as `@every 12h`. Times are in UTC. With `None`, none are scheduled.
+    /// Default: `None`.
     pub schedule: Option<String>,
     /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most a day. Default: 5 s.
     pub jitter: Duration,
@@ -67,7 +70,8 @@ pub struct BackupConfig {
     /// limit).
     pub keep_for: Option<Duration>,
     /// The interval at which new log entries are uploaded (*shipped*) to the backup store, from 100 ms to an hour; see [continuous
-    /// backups](crate::backup#continuous-backups). Default: `None`.
+    /// backups](crate::backup#continuous-backups). Zero turns them off. `None`, the default, means 5 s for an embedded node without a
+    /// [`schedule`](Self::schedule), and otherwise off.
     pub continuous: Option<Duration>,
     /// A [key file](crate::backup::create_key_file), which is read at the start. Its first key is used to encrypt, and any of its keys to
     /// decrypt. Requires the cargo feature `encryption`. Default: `None`.
@@ -95,7 +99,8 @@ impl fmt::Debug for BackupConfig {
 }
 
 impl BackupConfig {
-    /// Creates a configuration that stores backups in `dir` and makes them only on demand.
+    /// Creates a configuration that stores backups in `dir`. An embedded node then makes continuous backups, and
+    /// [`Backups`](crate::backup::Backups) makes them only on demand.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let store_options = StoreOptions::default();
         BackupConfig {
@@ -111,6 +116,17 @@ impl BackupConfig {
             misspelling: None,
             cache: StoreCache::default(),
         }
+    }
+
+    /// The interval of continuous backups, if they are on.
+    pub(crate) fn interval(&self) -> Option<Duration> {
+        self.continuous.filter(|interval| !interval.is_zero())
+    }
+
+    /// The settings with which a node or a standalone member makes backups. A store alone means continuous backups.
+    pub(crate) fn unattended(&self) -> BackupConfig {
+        let default = self.schedule.is_none().then_some(DEFAULT_INTERVAL);
+        BackupConfig { continuous: self.continuous.or(default), ..self.clone() }
     }
 
     /// See [`BackupLocation::likely_mistake`].
@@ -133,8 +149,8 @@ impl BackupConfig {
         if self.keep_for.is_some_and(|age| age.is_zero()) {
             return Err(Error::Config("the maximum age of backups is 0; leave it unset for no limit".into()));
         }
-        if let Some(interval) = self.continuous.filter(|interval| !CONTINUOUS_INTERVALS.contains(interval)) {
-            return Err(Error::Config(format!("the interval of continuous backups is {interval:?}; it must be from 100ms to 1h")));
+        if let Some(interval) = self.interval().filter(|interval| !CONTINUOUS_INTERVALS.contains(interval)) {
+            return Err(Error::Config(format!("the interval of continuous backups is {interval:?}; it must be from 100ms to 1h, or 0")));
         }
         self.key_file.as_deref().map(BackupConfig::check_key_file).transpose()?;
         self.timetable().map(drop)
@@ -155,7 +171,7 @@ impl BackupConfig {
     /// A warning if these settings are too weak for an automatic restore. The caller passes the names of the three settings for the
     /// message, because flags and environment variables have different names.
     pub(crate) fn self_restore_warning(&self, [restore, continuous, schedule]: [&str; 3]) -> Option<String> {
-        match (&self.continuous, &self.schedule) {
+        match (self.unattended().interval(), &self.schedule) {
             (Some(_), _) => None,
             (None, Some(_)) => {
                 Some(format!("{restore} is auto without {continuous}: a lost cluster cannot be told from an unreachable one"))
@@ -526,7 +542,7 @@ mod tests {
             (|c| c.dir = PathBuf::new(), "directory of backups is empty"),
             (|c| c.jitter = JITTER_MAX + Duration::from_secs(1), "jitter of backups is 86401s"),
             (|c| c.keep_for = Some(Duration::ZERO), "maximum age of backups is 0"),
-            (|c| c.continuous = Some(Duration::ZERO), "interval of continuous backups is 0ns"),
+            (|c| c.continuous = Some(Duration::from_millis(1)), "interval of continuous backups is 1ms"),
             (|c| c.schedule = Some(String::new()), "schedule of backups is \"\""),
             (|c| c.schedule = Some("* * * *".into()), "\"* * * *\""),
             (|c| c.schedule = Some("@every 10ms".into()), "at least 1s"),
@@ -540,6 +556,21 @@ mod tests {
         }
         for schedule in ["@daily", "0 */12 * * *", "*/5 * * * * *", "30 2 * * MON-FRI"] {
             BackupConfig { schedule: Some(schedule.into()), ..BackupConfig::new("/backups") }.validate().unwrap();
+        }
+    }
+
+    #[test]
+    fn store_alone_means_continuous_backups() {
+        let second = Duration::from_secs(1);
+        for (continuous, schedule, interval) in [
+            (None, None, Some(DEFAULT_INTERVAL)),
+            (None, Some("@daily"), None),
+            (Some(Duration::ZERO), None, None),
+            (Some(second), Some("@daily"), Some(second)),
+        ] {
+            let config = BackupConfig { continuous, schedule: schedule.map(Into::into), ..BackupConfig::new("/backups") };
+            config.validate().unwrap();
+            assert_eq!(config.unattended().interval(), interval, "{config:?}");
         }
     }
 

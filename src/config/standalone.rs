@@ -70,7 +70,9 @@ impl StandaloneOptions {
         match self.backups() {
             Some(backups) => backups.validate(),
             None if self.restores => refuse("restore is auto; it needs backup-store"),
-            None if self.backup != Self::default().backup => refuse("backup-store is not set; the other settings of backups need it"),
+            None if (BackupConfig { continuous: self.backup.interval(), ..self.backup.clone() }) != Self::default().backup => {
+                refuse("backup-store is not set; the other settings of backups need it")
+            }
             None => Ok(()),
         }
     }

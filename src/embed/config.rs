@@ -200,7 +200,8 @@ pub struct EmbedConfig {
     pub mirror_max_bytes: usize,
     /// The port for health and metrics. `None` disables the port.
     pub health_port: Option<u16>,
-    /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
+    /// Where backups are stored, and when the leader makes them. A store alone means continuous backups. Should be
+    /// the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
     /// Whether nodes that would bootstrap an empty cluster restore the latest state in the store of `backup` instead (`KV_RESTORE=auto`).
     /// They wait if they cannot tell that a restore is safe. This setting has no effect on a node that has or finds a cluster.

@@ -574,7 +574,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
 
         // Start the backups only now, so that no backup of a new cluster lacks its root user.
-        let start = || self.options.backups().map(|config| Backups::start_shared(server, config.clone())).transpose();
+        let start = || self.options.backups().map(|config| Backups::start_shared(server, config.unattended())).transpose();
         *backups = outlast(|| ready(start())).await?;
         if backups.is_none() {
             member.counters().backups.set_disabled();

@@ -394,6 +394,14 @@ async fn wiped_cluster_restores_itself_with_its_users() {
 }
 
 #[tokio::test]
+async fn store_alone_gets_backups() {
+    let store = tempfile::tempdir().unwrap();
+    let member = Member::start(Kind::subject(), &[&format!("--backup-store={}", store.path().display())]).await;
+    let saved = format!("\nquorate_backup_saved_revision {}\n", put(&member, "kept").await);
+    until("the put is saved", async || get(&member, "/metrics").unwrap().body.contains(&saved)).await;
+}
+
+#[tokio::test]
 async fn members_without_auto_join_beside_their_backups_but_do_not_start_empty() {
     let mut cluster =
         Cluster::builder(Kind::subject().program()).flag("--initial-cluster-state=new").flag("--backup-continuous=100ms").build();

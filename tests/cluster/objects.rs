@@ -214,9 +214,11 @@ async fn shutdown_does_not_wait_for_a_hung_store() {
     (config.peer_port, config.client_port) = (peer, client);
     config.join = vec![format!("127.0.0.1:{peer}")];
     config.data_dir = home.path().join("node");
-    config.backup = Some(store_config(&store, &[("aws_timeout", NEVER)]));
+    // A first start would wait for the store.
+    Node::start(config.clone()).await.unwrap().shutdown().await.unwrap();
+    config.backup.insert(store_config(&store, &[("aws_timeout", NEVER)])).continuous = Some(std::time::Duration::ZERO);
     store.set(Fault::Hang);
-    let node = Node::start(config.clone()).await.unwrap();
+    let node = unlocked(async || Node::start(config.clone()).await).await;
     let mut availability = node.availability();
     let ready = tokio::time::timeout(TIMEOUT, availability.wait_for(|now| now.access == Access::ReadWrite)).await;
     assert!(ready.is_ok());

@@ -199,13 +199,18 @@ async fn node_that_starts_empty_warns_of_its_backups() {
     let home = tempfile::tempdir().unwrap();
     let store = home.path().join("store");
     let mut configs = nodes::configs(home.path(), 1);
-    configs[0].backup.insert(BackupConfig::new(&store)).keep = 1;
+    let backup = configs[0].backup.insert(BackupConfig::new(&store));
+    (backup.keep, backup.continuous) = (1, Some(Duration::ZERO));
     let node = nodes::start_writable(&configs).await.remove(0);
     nodes::put(node.client(), "volumes/a", "3 replicas").await;
     let good = node.back_up().await.unwrap();
     node.shutdown().await.unwrap();
 
+    // The node gets its backup store too late to wait for it.
     fs::remove_dir_all(&configs[0].data_dir).unwrap();
+    let backup = configs[0].backup.take();
+    nodes::start_writable(&configs).await.remove(0).shutdown().await.unwrap();
+    configs[0].backup = backup;
     let node = nodes::start_writable(&configs).await.remove(0);
     until("the warning", async || warning(&node, "stranded-backups").is_some_and(|text| text.contains(&good.name))).await;
     let empty = node.back_up().await.unwrap();

@@ -158,10 +158,7 @@ const SETTINGS: &[Setting] = &[
         put(&mut backup(config).keep, text.parse().map_err(|_| "it must be a number of backups; 0 keeps all".into()))
     }),
     setting("KV_BACKUP_JITTER", |config, text| put(&mut backup(config).jitter, parse_duration(text))),
-    setting("KV_BACKUP_CONTINUOUS", |config, text| put(&mut backup(config).continuous, match parse_duration(text)? {
-        Duration::ZERO => Err("it must be an interval such as 5s; unset it to disable continuous backups".into()),
-        interval => Ok(Some(interval)),
-    })),
+    setting("KV_BACKUP_CONTINUOUS", |config, text| put(&mut backup(config).continuous, parse_duration(text).map(Some))),
     setting("KV_BACKUP_KEY_FILE", |config, text| put(&mut backup(config).key_file, Ok(Some(text.into())))),
     setting("KV_RESTORE", |config, text| put(&mut config.auto_restore, match keyword(text).as_str() {
         "auto" => Ok(true),

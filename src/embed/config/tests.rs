@@ -102,7 +102,7 @@ fn errors_name_the_invalid_setting() {
             "KV_BACKUP_STORE is \"s3://...@bucket\"; it must be a URL without a user",
         ),
         (&[("JOIN", "10.0.0.1"), here, ("KV_BACKUP_CONTINUOUS", "5s")], "KV_BACKUP_STORE is not set"),
-        (&[("JOIN", "10.0.0.1"), here, ("KV_BACKUP_CONTINUOUS", "0s")], "KV_BACKUP_CONTINUOUS is \"0s\""),
+        (&[("JOIN", "10.0.0.1"), here, ("KV_BACKUP_CONTINUOUS", "often")], "KV_BACKUP_CONTINUOUS is \"often\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_BACKUP_KEY_FILE", "/key")], "KV_BACKUP_STORE is not set"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_RESTORE", "Auto\r")], "KV_RESTORE is auto, but KV_BACKUP_STORE is not set"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_RESTORE", "true")], "KV_RESTORE is \"true\"; it must be auto or never"),

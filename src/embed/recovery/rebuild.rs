@@ -102,7 +102,7 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
         clock_offset_ms: old.clock_offset_ms,
         server_target: Some(node.server_setting.after_recovery(servers)),
         // Request a first backup only if backups are configured and not continuous. Continuous ones begin with a full backup anyway.
-        is_backup_due: node.recovery.config.backup.as_ref().is_some_and(|backup| backup.continuous.is_none()),
+        is_backup_due: node.recovery.config.backup.as_ref().is_some_and(|backup| backup.unattended().interval().is_none()),
         ..RecordFile::default()
     }
 }

@@ -204,6 +204,7 @@ async fn wiped_servers_are_recovered_from_the_newest_intact_backup() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = fleet(4, 3);
     fleet.set_all("KV_BACKUP_STORE", store.path().to_str().unwrap());
+    fleet.set_all("KV_BACKUP_CONTINUOUS", "0s");
     fleet.start(&fleet.all());
     until_settled(&fleet, &fleet.all()).await;
     let observer = Observer::join(&fleet);

@@ -152,6 +152,16 @@ async fn nodes_wait_for_a_missing_store_and_beside_a_running_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn store_alone_gets_each_write() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 1, 1);
+    fleet.set_all("KV_BACKUP_STORE", store.path().to_str().unwrap());
+    fleet.start(&[0]);
+    save(&fleet, "value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nodes_without_the_setting_wait_beside_their_backups() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = plain_fleet(binary(), 3, 3, store.path());
@@ -176,7 +186,7 @@ async fn nodes_without_the_setting_wait_beside_their_backups() {
 async fn failed_restore_is_repeated_and_followed_by_a_backup() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = plain_fleet(binary(), 1, 1, store.path());
-    fleet.set_all("KV_BACKUP_CONTINUOUS", "");
+    fleet.set_all("KV_BACKUP_CONTINUOUS", "0s");
     fleet.start(&[0]);
     let revision = put(&fleet, "value").await;
     let saved = run(fleet.node_command(0).args(["backup", "save"]).arg(store.path()));

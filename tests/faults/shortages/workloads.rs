@@ -114,7 +114,7 @@ pub async fn nodes(trial: &Trial) {
     let places: Vec<_> = trial.ports.chunks(2).map(|ports| (ports[0], ports[1])).collect();
     let config = |at: usize| {
         let mut config = nodes::config(&trial.path(""), at, places[at], nodes::join(&places[..3]));
-        config.backup = Some(BackupConfig::new(trial.path("backups")));
+        config.backup.insert(BackupConfig::new(trial.path("backups"))).continuous = Some(std::time::Duration::ZERO);
         config.server.snapshot_catchup_entries = 0;
         config
     };

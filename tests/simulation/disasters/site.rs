@@ -119,6 +119,10 @@ impl Site {
         backup.jitter = Duration::ZERO;
         backup.continuous = (rng.random_ratio(7, 8) || needs.backups == Backups::Continuous).then_some(SHIPPING_INTERVAL);
         backup.schedule = backup.continuous.is_none().then(|| "*/5 * * * * *".into());
+        // Some deployments name only the store. The choice draws no random number, so it does not change the other seeds' runs.
+        if seed % 7 == 3 && needs.backups != Backups::Continuous {
+            (backup.continuous, backup.schedule) = (None, None);
+        }
         let backup = match needs.backups {
             Backups::Optional => rng.random_ratio(7, 8).then_some(backup),
             Backups::Absent => None,
@@ -151,7 +155,7 @@ impl Site {
 
     /// Starts the machines, the clients and the observer.
     pub fn open(self: &Rc<Self>) {
-        let continuous = self.backup.as_ref().map(|backup| backup.continuous.is_some());
+        let continuous = self.backup.as_ref().map(|backup| backup.continuous.is_some() || backup.schedule.is_none());
         self.note(&format!("{} hosts; continuous backups: {continuous:?}; self-restore: {}", self.size.get(), self.restores_itself));
         self.hosts().for_each(|host| self.start(host));
 

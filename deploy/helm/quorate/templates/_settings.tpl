@@ -80,7 +80,7 @@ ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION: true
 ETCD_BACKUP_STORE: {{ .store | default "/backups" | toJson }}
 ETCD_BACKUP_SCHEDULE: {{ toJson .schedule }}
 ETCD_BACKUP_KEEP: {{ toJson .keep }}
-ETCD_BACKUP_CONTINUOUS: {{ toJson .continuous }}
+ETCD_BACKUP_CONTINUOUS: {{ .continuous | default "0s" | toJson }}
 {{- if .keySecret }}
 ETCD_BACKUP_KEY_FILE: /etc/quorate/backup/key
 {{- end }}
