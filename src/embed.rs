@@ -88,8 +88,8 @@
 //! Eligibility is checked before anything is changed; [`Error::Ineligible`](crate::Error::Ineligible) lists the reasons for a refusal.
 //!
 //! ## Automatic changes
-//! With [`EmbedConfig::replace_after`] the leader makes such a change itself, once a server has been silent or missing for that long. Even
-//! without that setting, the leader promotes a node that appears on the machine of a silent server. It also swaps supervised servers for
+//! The leader makes such a change itself once a server has been silent or missing for [`EmbedConfig::replace_after`]. Even if that is
+//! never, the leader promotes a node that appears on the machine of a silent server. It also swaps supervised servers for
 //! clients, to spread the servers over zones.
 //!
 //! The cluster aims for a target number of servers, at first `KV_SERVERS`. Growing raises the target. Removing a live server lowers it if

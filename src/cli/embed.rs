@@ -42,7 +42,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("KV_BACKUP_KEY_FILE", "A file from `quorate backup key`, with which backups are encrypted. Default: none."),
     ("KV_RESTORE", "auto: restore the latest state in KV_BACKUP_STORE instead of bootstrapping an empty cluster. Default: never."),
     ("KV_PROMOTE_TIMEOUT", "How long a node that was promoted to server may make no progress before it is a client again. Default: 5m."),
-    ("KV_REPLACE_AFTER", "How long a server may be silent or missing before a client is promoted: seconds, or a time such as 3m. Default: never."),
+    ("KV_REPLACE_AFTER", "How long a server may be silent or missing before a client is promoted: seconds, a time such as 5m, or never. Default: 3m."),
     ("KV_BACKEND", "embedded, or etcd with KV_ADDR=host[:port],... Default: embedded."),
     ("TLS_ETCD_CA, TLS_ETCD_CLIENT_CERT, TLS_ETCD_CLIENT_KEY", "PEM files for an etcd at https:// URLs."),
     ("ETCD_USERNAME, ETCD_PASSWORD", "Credentials for an external etcd."),

@@ -46,6 +46,10 @@ pub(super) const PROMOTE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The shortest [`EmbedConfig::replace_after`] that a file or the environment may set. A server and its machine must have time to restart.
 const REPLACE_AFTER_MIN: Duration = Duration::from_secs(30);
 
+/// The default [`EmbedConfig::replace_after`] of a supervised node, and the value that stands for never.
+const REPLACE_AFTER: Duration = Duration::from_secs(180);
+const NEVER: Duration = Duration::MAX;
+
 /// The default of [`EmbedConfig::bootstrap_delay`]: enough for a server to notice a dead connection, and to poll the new node.
 const BOOTSTRAP_DELAY: Duration = Duration::from_secs(4);
 
@@ -172,11 +176,11 @@ pub struct EmbedConfig {
     /// [changing the servers](super#changing-the-servers). The leader's value applies.
     pub promote_timeout: Duration,
     /// How long a server may be silent before a client replaces it automatically; see [changing the servers](super#changing-the-servers).
-    /// If `None`, servers are replaced only by operators. Three minutes is a good value. Less than 30 s is only for tests, because a server
-    /// that restarts would be replaced.
+    /// With `Duration::MAX`, only operators replace servers. `None` means three minutes on a [supervised](super::Node::supervise) node, and
+    /// otherwise never. Less than 30 s is only for tests, because a server that restarts would be replaced.
     ///
     /// Set it on all nodes. On a server it sets the delay while that server leads. On a client it gives consent to an automatic promotion:
-    /// without it, the client is promoted only if it is supervised or listed in `JOIN`.
+    /// without it, the client is promoted only if it is supervised, or listed in `JOIN` while the leader has this setting.
     pub replace_after: Option<Duration>,
     /// The certificates of the nodes and their clients. If no files are set, `tls_mode` applies.
     pub tls: TlsFiles,
@@ -223,6 +227,8 @@ pub struct EmbedConfig {
     pub(crate) misread: Vec<(&'static str, String)>,
     /// A warning for each unknown `KV_*` variable, and for each variable that asks for encryption, backups or a login but has no effect.
     pub(crate) unknown: Vec<String>,
+    /// Whether `replace_after` was set, and so counts as consent for the clients in `JOIN`. A default does not.
+    pub(crate) promotes_listed: bool,
     /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::TestHooks>>,
 }
@@ -269,6 +275,7 @@ impl Default for EmbedConfig {
             thread_hook: None,
             misread: Vec::new(),
             unknown: Vec::new(),
+            promotes_listed: false,
             interceptor: None,
             server: Config {
                 auto_compaction_mode: AutoCompactionMode::Revision,
@@ -335,7 +342,7 @@ impl EmbedConfig {
             return invalid("KV_PROMOTE_TIMEOUT is 0s; a node needs some time to restart and to fetch the data, such as 5m");
         }
         if self.replace_after.is_some_and(|after| after.is_zero()) {
-            return invalid("KV_REPLACE_AFTER is 0s; a server needs some time to restart, such as 3m; unset it to disable replacement");
+            return invalid("KV_REPLACE_AFTER is 0s; a server needs some time to restart, such as 3m; `never` disables replacement");
         }
         if self.start_timeout.is_zero() {
             return invalid("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
@@ -351,6 +358,13 @@ impl EmbedConfig {
             Backend::Etcd => self.validate_etcd(),
             Backend::Embedded => self.validate_embedded(),
         }
+    }
+
+    /// Settles [`replace_after`](Self::replace_after) at the start of a node. From then on, `None` means never.
+    pub(super) fn resolve_replacement(&mut self, is_supervised: bool) {
+        let default = (is_supervised && self.backend == Backend::Embedded).then_some(REPLACE_AFTER);
+        self.promotes_listed = self.replace_after.is_some();
+        self.replace_after = self.replace_after.or(default).filter(|after| *after != NEVER);
     }
 
     /// Makes all paths absolute, because files are opened again later, when the working directory may have changed; see [`paths`].
@@ -369,7 +383,7 @@ impl EmbedConfig {
         if self.addr.is_empty() {
             return invalid("KV_ADDR is not set; with KV_BACKEND=etcd it must name the endpoints of etcd");
         }
-        if self.replace_after.is_some() {
+        if self.replace_after.is_some_and(|after| after != NEVER) {
             return invalid("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
         }
 

@@ -109,6 +109,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         ));
     }
 
+    config.resolve_replacement(control.is_supervised);
     // All clones of the configuration share one cache of the backup store.
     if let Some(backup) = &mut config.backup {
         backup.cache = StoreCache::shared();

@@ -235,7 +235,7 @@ impl Node {
     /// | `servers` | as [`peers`](Self::peers) |
     /// | `foreign_clusters` | nodes of another cluster at the addresses of this one, with `address` and `cluster` |
     /// | `backups` | `newestAt` in milliseconds since 1970 and `ageSeconds`, of this cluster's newest backup; `made` and `failed` by this process, and the `lastTry` |
-    /// | `replacement` | null, unless [`EmbedConfig::replace_after`] is set: `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and `wanted`, which names the dead `server` and lists the reasons in `refused` if no client can replace it or the promotion of a client was refused, and is null otherwise |
+    /// | `replacement` | null if [`EmbedConfig::replace_after`] is never. Otherwise `afterSeconds`; how many replacements this node has `begun` as leader, and how many of them have `failed`; and `wanted`, which names the dead `server` and lists the reasons in `refused` if no client can replace it or the promotion of a client was refused, and is null otherwise |
     pub fn health_json(&self) -> serde_json::Value {
         self.running.report.to_json()
     }

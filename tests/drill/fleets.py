@@ -164,6 +164,7 @@ class Nodes(Fleet):
         self.values["token"] = self.expect(self.guide.phrase(section, "node token")).strip()
         self.first_start = self.guide.command(section, "./platform")
         self.settings += self.guide.phrase("Settings for production", "KV_HEALTH_PORT=")
+        self.settings += "KV_REPLACE_AFTER=30s"
         self.health_port = int(self.settings.variables()["KV_HEALTH_PORT"])
         self.export(self.guide.command("Operate the nodes", "export"))
         # The load's TLS settings, by cluster.

@@ -24,7 +24,6 @@ SUBSTITUTIONS = {
     "KV_BACKUP_CONTINUOUS=5s": "KV_BACKUP_CONTINUOUS=0.1s",
     "--backup-continuous 5s": "--backup-continuous 0.1s",
     "0 */12 * * *": "@every {backup_interval}",
-    "KV_REPLACE_AFTER=3m": "KV_REPLACE_AFTER=30s",
     "--max-age 10m": "--max-age {max_age}",
 }
 

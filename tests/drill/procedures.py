@@ -226,7 +226,6 @@ def of_nodes(guide):
             Step("start-first", start_restored, (1,)),
             Step("await-leader", await_leader),
             Step("start-others", start_clients, (2, 3)),
-            Step("grow", guide.command(ALL, "node grow")),
         ]
 
     by_hand = ("KV_REPLACE_AFTER",)

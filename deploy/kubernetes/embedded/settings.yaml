@@ -10,4 +10,3 @@ data:
   KV_DATA_DIR: /var/lib/quorate
   # The nodes get their certificates from this token.
   KV_TOKEN_FILE: /etc/quorate/token/token
-  KV_REPLACE_AFTER: 3m

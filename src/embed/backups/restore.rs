@@ -33,7 +33,8 @@
 //! - A node never serves data from a different cluster than its state file names: it checks at startup that the two match.
 //!
 //! # Caveats
-//! - After an offline restore the cluster has one server, until it is grown or `KV_REPLACE_AFTER` has passed.
+//! - The restored cluster has one server, until two supervised nodes have joined it. Other nodes are promoted only by an operator, or
+//!   with `KV_REPLACE_AFTER`.
 //! - etcd clients other than nodes do not send the id of the cluster that they expect, so they may not notice the restore.
 
 use std::fs;
@@ -44,6 +45,7 @@ use crate::embed::bootstrap::node_dir::ETCD_MARKER;
 use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
 use crate::embed::bootstrap::{node_dir, record_file, state_file};
 use crate::embed::cluster::member::{raft_cluster_id, token};
+use crate::embed::cluster::target::ServerSetting;
 use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, RecordFile, RestoreSource};
@@ -116,12 +118,16 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOp
         owner.give(&working);
         // Read the history of the cluster that the directory has belonged to, if any. A client has no server files, so it keeps its
         // cluster's forks in its record. An unreadable record counts as empty.
-        let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
+        let RecordFile { forks: recorded_forks, server_target, .. } = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default();
         let previous = former_cluster(data_dir)?.map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks)).transpose()?;
         let was_client = previous.as_ref().is_some_and(|previous| !previous.has_server);
         // With `--rejoin` the new cluster is a successor, which the old nodes join. Otherwise it is a copy, which replaces no cluster.
         let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
-        let mut restored = stage(file.as_ref(), &config, options, RecordFile::default(), &takeover)?;
+        // As after a recovery, the cluster returns to its full size as soon as nodes join it.
+        let setting = ServerSetting::of(&config);
+        let servers = setting.desired(server_target.filter(|_| options.rejoin), config.founders());
+        let record = RecordFile { server_target: (servers > 1).then(|| setting.after_recovery(servers as u32)), ..RecordFile::default() };
+        let mut restored = stage(file.as_ref(), &config, options, record, &takeover)?;
         owner.give(&working);
         restored.server.aside = install_staged(data_dir)?;
 

@@ -151,7 +151,7 @@ impl NodeContext {
             claims: Claims::default(),
             rivals: Roster::default(),
             recovery,
-            server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
+            server_setting: ServerSetting::of(config),
             join: config.join.clone(),
             status: OnceLock::new(),
             availability: OnceLock::new(),

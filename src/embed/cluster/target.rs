@@ -11,6 +11,7 @@
 //! - The desired number of servers is never above [`SERVERS_MAX`]. Within that limit, it is never below an explicit `KV_SERVERS`.
 //! - Voters that remain after `KV_SERVERS` was lowered count as surplus, and do not raise the target.
 
+use crate::embed::config::EmbedConfig;
 use crate::proto::node::ServerTarget;
 
 const SERVERS_MAX: usize = 5;
@@ -20,6 +21,10 @@ const SERVERS_MAX: usize = 5;
 pub(in crate::embed) struct ServerSetting(pub Option<usize>);
 
 impl ServerSetting {
+    pub fn of(config: &EmbedConfig) -> ServerSetting {
+        ServerSetting((!config.has_auto_servers()).then(|| config.founders()))
+    }
+
     /// The setting as a target stores it: 0 for `auto`.
     fn encoded(self) -> u32 {
         self.0.unwrap_or(0) as u32
@@ -62,8 +67,8 @@ impl ServerSetting {
         (has_grown || has_reached_desired).then(|| self.target(voters, as_of))
     }
 
-    /// The first target of a recovered cluster. Its `is_recovering` flag makes the leader promote clients until the cluster has this many
-    /// servers, even without `KV_REPLACE_AFTER`. Its log index is 0, so that any later target replaces it.
+    /// The first target of a recovered or restored cluster. Its `is_recovering` flag makes the leader promote clients until the cluster has
+    /// this many servers, even without `KV_REPLACE_AFTER`. Its log index is 0, so that any later target replaces it.
     pub fn after_recovery(self, servers: u32) -> ServerTarget {
         ServerTarget { is_recovering: true, ..self.target(servers as usize, 0) }
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::host::{self, host_and_port, port, split_scheme};
-use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
+use super::{Backend, EmbedConfig, NEVER, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
 use crate::client::Secret;
 use crate::config::value::{entries, mirror_prefixes, size, switch, unquoted};
 use crate::config::{BackupConfig, Url, parse_duration, parse_endpoint, without_user};
@@ -374,15 +374,16 @@ fn backup(config: &mut EmbedConfig) -> &mut BackupConfig {
     config.backup.get_or_insert_with(|| BackupConfig::new(""))
 }
 
-/// Parses a duration, or a number of seconds; 0 for never.
+/// Parses a duration, a number of seconds, or `never`, which 0 means too.
 fn replace_after(text: &str) -> Read<Option<Duration>> {
-    let hint = || format!("it must be {REPLACE_AFTER_MIN:?} or more, such as 180 or 3m, or 0 for never");
+    let hint = || format!("it must be {REPLACE_AFTER_MIN:?} or more, such as 180 or 3m, or never");
     let after = match text.parse::<u32>() {
         Ok(seconds) => Duration::from_secs(seconds.into()),
+        Err(_) if keyword(text) == "never" => NEVER,
         Err(_) => parse_duration(text).map_err(|_| hint())?,
     };
     match after {
-        Duration::ZERO => Ok(None),
+        Duration::ZERO => Ok(Some(NEVER)),
         after if after < REPLACE_AFTER_MIN => Err(hint()),
         after => Ok(Some(after)),
     }

@@ -251,12 +251,15 @@ fn valid_settings_are_parsed() {
     let backup = config.backup.unwrap();
     assert_eq!((backup.dir.to_str(), backup.schedule.as_deref(), backup.keep), (Some("/b"), Some("0 */12 * * *"), 14));
     assert_eq!((backup.jitter, config.health_port), (Duration::from_secs(60), Some(5708)));
-    // Automatic replacement is off by default. The value is a number of seconds or a duration.
-    let after = |text| from(&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_REPLACE_AFTER", text)]).unwrap().replace_after;
-    for (text, seconds) in
-        [("", None), ("0", None), ("0s", None), ("30", Some(30)), ("180", Some(180)), ("3m", Some(180)), ("1h", Some(3600))]
-    {
-        assert_eq!(after(text), seconds.map(Duration::from_secs), "{text}");
+    // Only a supervised node replaces servers by default. The value is a number of seconds or a duration.
+    let after = |text, is_supervised| {
+        let mut config = from(&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_REPLACE_AFTER", text)]).unwrap();
+        config.resolve_replacement(is_supervised);
+        config.replace_after.map(|after| after.as_secs())
+    };
+    assert_eq!([false, true].map(|is_supervised| after("", is_supervised)), [None, Some(180)]);
+    for (text, seconds) in [("never", None), ("0", None), ("0s", None), ("30", Some(30)), ("3m", Some(180)), ("1h", Some(3600))] {
+        assert_eq!([false, true].map(|is_supervised| after(text, is_supervised)), [seconds; 2], "{text}");
     }
     let mut config = from(&[("JOIN", "127.0.0.1")]).unwrap();
     config.replace_after = Some(Duration::from_secs(2));

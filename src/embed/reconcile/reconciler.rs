@@ -8,7 +8,7 @@
 //! - *Eligible* server: one that may stay a server. A server that was drained, or has `KV_ELIGIBLE=false`, is not eligible.
 //! - *Promote* a client: make it a server.
 //! - *Move* a server: promote a client in its place while the server is still up.
-//! - `replace_after`: the setting `KV_REPLACE_AFTER`. If it is unset, steps that wait for it never happen.
+//! - `replace_after`: the setting `KV_REPLACE_AFTER`. If it is `None`, steps that wait for it never happen.
 //! - *Assessment*: a plan's description of the remaining work, for the health report.
 //!
 //! The first row that applies decides, even if its step is not due yet:
@@ -507,7 +507,7 @@ impl<'a> Planner<'a> {
         if !client.placement.is_eligible {
             Some(format!("NotEligible: the node at {address} has KV_ELIGIBLE=false or a full disk, or was drained and not restarted since"))
         } else if !is_willing {
-            Some(format!("the node at {address} is neither supervised nor in JOIN, and has no KV_REPLACE_AFTER"))
+            Some(format!("the node at {address} is not supervised, and has no KV_REPLACE_AFTER"))
         } else if !backoff.is_zero() {
             let failure = "was promoted and has not started as a server, or could not be promoted";
             Some(format!("the node at {address} {failure}: not tried for another {}s", backoff.as_secs() + 1))

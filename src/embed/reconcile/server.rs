@@ -204,7 +204,7 @@ impl ServerCluster<'_> {
             placement: Placement::from(&contact.report),
             is_supervised: contact.report.is_supervised,
             accepts_promotion: contact.report.accepts_promotion,
-            is_listed: listed.contains(&contact.who.node),
+            is_listed: listed.contains(&contact.who.node) && (self.config.promotes_listed || contact.report.accepts_promotion),
             last_heard: contact.last,
             up_since: contact.since,
             who: contact.who,

@@ -93,7 +93,7 @@ pub(super) struct ObservedClient {
     pub is_supervised: bool,
     /// Whether it may be promoted without an operator.
     pub accepts_promotion: bool,
-    /// Whether it answers at an entry of `JOIN`.
+    /// Whether it answers at an entry of `JOIN`. False for a client without consent, unless `replace_after` was set explicitly.
     pub is_listed: bool,
     pub last_heard: Instant,
     /// The time since which it has been up continuously.

@@ -416,8 +416,8 @@ impl Status {
         // Only the phase before that is reported here; `failing_writes` reports the rest.
         if self.role == NodeRole::Starting && !self.notes.is_starting {
             let action = if self.notes.awaits_restore {
-                "If the reason says what to do, do that. Otherwise wait a minute while the nodes check the backup store and restore. If this \
-                 lasts, start all nodes of `JOIN`, and run `quorate backup check STORE`, which tells what prevents the restore \
+                "If the reason says what to do, do that. Otherwise wait a minute while the nodes check the backup store and restore. If \
+                 this lasts, start all nodes of `JOIN`, and run `quorate backup check STORE`, which tells what prevents the restore \
                  (docs/recovery.md)."
             } else {
                 "If the reason says what to do, do that. Otherwise start the missing nodes. All need the same `JOIN` and the same token or \

@@ -200,6 +200,7 @@ async fn remedy_restores_a_cluster_without_servers() {
 #[ignore = "slow"]
 async fn remedies_replace_a_failed_server_and_refill_the_cluster() {
     let mut fleet = fleet(4, 3);
+    fleet.set_all("KV_REPLACE_AFTER", "never");
     fleet.start(&fleet.all());
     until_problems(&fleet, 3, &[]).await;
 
@@ -319,6 +320,7 @@ async fn remedy_replaces_a_stalled_new_server() {
     let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), 4, 3);
     fleet.set_all("KV_PLAINTEXT", "true");
     fleet.set_all("KV_PROMOTE_TIMEOUT", "8s");
+    fleet.set_all("KV_REPLACE_AFTER", "never");
     fleet.start(&fleet.all());
     until_problems(&fleet, 0, &[]).await;
     let url = fleet.client_url(0);

@@ -31,7 +31,7 @@ async fn one_name_is_enough_for_a_fleet() {
     assert_eq!(until_writable(&fleet, &fleet.all()).await, cluster);
 }
 
-/// No node has `KV_REPLACE_AFTER`.
+/// That takes much less time than `KV_REPLACE_AFTER`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn reinstalled_and_rolled_back_servers_take_their_place_again() {

@@ -191,7 +191,7 @@ async fn interrupted_recovery_from_data_set_aside_grows_as_nodes_return() {
     assert_eq!(fleet.log(0).matches("an operator has ordered a recovery").count(), 1);
     assert_eq!(get(observer.node.client(), "key").await.as_deref(), Some("value"));
 
-    // No node has `KV_REPLACE_AFTER`.
+    // The promotions do not wait for `KV_REPLACE_AFTER`.
     fleet.start(&[1, 2]);
     until_settled(&fleet, &[0, 1, 2]).await;
     let refused = fleet.command(&RECOVER).unwrap_err();

@@ -124,7 +124,7 @@ async fn replaced_server_with_an_unwritable_state_file_follows_the_cluster() {
 #[ignore = "slow"]
 async fn nodes_rejoin_a_restored_cluster_if_allowed() {
     let (dir, mut configs) = configs(4, 3).await;
-    configs[0].backup = Some(BackupConfig::new(dir.path().join("backups")));
+    configs[0].backup.insert(BackupConfig::new(dir.path().join("backups"))).continuous = Some(std::time::Duration::ZERO);
     let mut nodes = supervise(&configs).await;
     put(nodes[0].client(), "key", "in the backup").await;
     let (backup, lost) = (nodes[0].back_up().await.unwrap(), nodes[0].cluster_id());
@@ -147,16 +147,13 @@ async fn nodes_rejoin_a_restored_cluster_if_allowed() {
     let mut nodes = supervise(&configs[..3]).await;
     nodes.push(client);
     for node in &nodes[1..] {
-        until("the node joins the restored cluster", async || node.cluster_id() == cluster && node.role() == Role::Client).await;
+        until("the node joins the restored cluster", async || node.cluster_id() == cluster).await;
         assert_eq!(get(node.client(), "key").await.as_deref(), Some("in the backup"));
     }
     assert_eq!(copies_aside(&configs[1]), 1);
 
-    // The restored cluster has one of three servers, until it may promote clients.
-    until("the missing servers are reported", async || nodes[0].health_json()["warnings"].to_string().contains("1 of 3 servers")).await;
-    configs[0].replace_after = Some(std::time::Duration::from_secs(2));
-    restart(&mut nodes, 0, &configs[0]).await;
-    until_servers(&configs[0], &["n0", "n1", "n2"]).await;
+    // That takes much less time than `KV_REPLACE_AFTER`.
+    until("the cluster has three servers again", async || nodes.iter().filter(|node| node.role() == Role::Server).count() == 3).await;
     stop_all(nodes).await;
 }
 

@@ -95,7 +95,7 @@ impl Fleet {
         let mut config = EmbedConfig::default().with_join([POOL]);
         config.servers =
             *[Servers::One, Servers::One, Servers::Three, Servers::Three, Servers::Three, Servers::Five].choose(&mut rng).unwrap();
-        config.replace_after = rng.random_ratio(3, 4).then_some(REPLACE_AFTER);
+        config.replace_after = Some(if rng.random_ratio(3, 4) { REPLACE_AFTER } else { Duration::MAX });
         config.promote_timeout = 3 * REPLACE_AFTER;
         config.server.snapshot_catchup_entries = *[20, 5000].choose(&mut rng).unwrap();
         let records = Rc::default();
@@ -130,7 +130,7 @@ impl Fleet {
     }
 
     pub fn replaces_servers(&self) -> bool {
-        self.config.replace_after.is_some()
+        self.config.replace_after == Some(REPLACE_AFTER)
     }
 
     pub fn server_count(&self) -> usize {

@@ -377,9 +377,7 @@ impl Site {
         until_role(&self.fleet, &[first], "server").await;
 
         self.fleet.start(&[second]);
-        until_role(&self.fleet, &[second, third, client], "client").await;
-        let [a, b] = [second, third].map(|node| self.fleet.address(node).to_string());
-        command(&self.fleet, &["grow", &a, &b]).await;
+        until_writable(&self.fleet, &[first, second, third, client]).await;
     }
 
     /// Only the nodes in `JOIN` restore themselves, and only while no node of the old cluster answers.
