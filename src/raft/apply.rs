@@ -230,6 +230,7 @@ impl StateMachine {
                 *lock(&self.cluster_version) = Some(version);
                 Ok(Reply::ClusterVersion(Nothing {}))
             }
+            Some(command::Op::RevisionBump(by)) => self.bump_revision(*by),
             // A change of the timeline is stored in the form of member attributes.
             Some(command::Op::MemberAttributes(_)) if let Some(timeline) = &command.timeline => Ok(self.change_timeline(timeline, term)),
             Some(command::Op::MemberAttributes(attributes)) => {
@@ -312,6 +313,16 @@ impl StateMachine {
         let stored = lock(&self.members).timeline.apply(change, revision, term, index);
         self.save(stored);
         DONE
+    }
+
+    /// Lets the timeline that has just begun start far above the revisions of its parent.
+    fn bump_revision(&self, by: u64) -> Result<Reply> {
+        let store = self.store();
+        let revision = store.bump(by)?;
+        self.hub.replace(&store);
+        let stored = lock(&self.members).timeline.begin_at(revision);
+        self.save([stored]);
+        Ok(DONE)
     }
 
     /// The index of the entry that is being applied, which follows the last fully applied one.

@@ -271,18 +271,18 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<(u64, Mem
 }
 
 /// For `--force-new-cluster`: makes member `id` the only member, and the leader of a new term. Appends that membership, and then the
-/// command `first` as the next entry. Waits until both entries are durable.
+/// commands `first` as the next entry. Waits until both entries are durable.
 ///
 /// # Errors
 /// As [`Wal::append`], or a failed write.
-pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member, first: internal::Command) -> Result<()> {
+pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member, first: Vec<internal::Command>) -> Result<()> {
     let state = wal.log_state();
     let voted = vote(wal).map_err(Error::failed)?;
     // The new term is above both the term of the stored vote and that of the last entry.
     let term = 1 + voted.map_or(0, |vote| vote.leader_id.term).max(state.last.map_or(0, |last| last.term));
     durable(|done| wal.save_vote(encode_vote(&Vote::new_committed(term, id)), done)).await?;
     let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).map_err(Error::failed)?;
-    let payloads = [EntryPayload::Membership(membership), EntryPayload::Normal(super::Proposal::new(vec![first]))];
+    let payloads = [EntryPayload::Membership(membership), EntryPayload::Normal(super::Proposal::new(first))];
     let entry = |(index, payload)| LogEntry { id: wal::LogId { term, node: 0, index }, payload: encode_payload(payload) };
     let entries = (state.next()..).zip(&payloads).map(entry).collect();
     durable(|done| wal.append(entries, done)).await

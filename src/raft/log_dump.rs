@@ -213,6 +213,7 @@ fn describe(command: &Command) -> (String, Value) {
             ("alarm", text, json!({ "action": action, "alarm": kind, "member": member }))
         }
         Some(Op::ClusterVersion(version)) => ("cluster-version", format!("{:?}", version.version), version.version.as_str().into()),
+        Some(Op::RevisionBump(by)) => ("revision-bump", format!("by {by}"), (*by).into()),
         // A change of the *timeline*, the cluster's unbroken sequence of revisions, is stored in the form of member attributes. This
         // arm must therefore precede the one for real attributes.
         Some(Op::MemberAttributes(_)) if let Some(change) = command.timeline.as_ref().and_then(|it| it.change.as_ref()) => match change {

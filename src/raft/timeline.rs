@@ -182,6 +182,12 @@ impl Timeline {
         branched
     }
 
+    /// Sets the first revision, and returns the metadata to store.
+    pub(super) fn begin_at(&mut self, revision: i64) -> StoredChange {
+        self.first_revision = revision;
+        self.stored()
+    }
+
     /// Updates the peer URLs after a change of the voters, so that a backup records on which machines its cluster runs. Returns the
     /// metadata to store, if any.
     pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Option<StoredChange> {

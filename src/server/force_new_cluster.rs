@@ -14,6 +14,7 @@
 //!   is lost.
 //! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice. Its
 //!   [timeline] forks, so that its backups can be told apart from those of the old cluster.
+//! - The revision jumps and the history is compacted, as in a restore, because the lost members may have given out later revisions.
 //! - Nothing is changed while a majority is still up.
 //! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
 //!   joined since. A start without the flag re-arms it.
@@ -23,12 +24,14 @@
 use futures_util::StreamExt;
 
 use super::bootstrap::members_at_each;
+use crate::config::BUMP_REVISION;
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::unary::Purpose;
-use crate::proto::internal::Fork;
+use crate::proto::internal::command::Op;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::timeline_change::Change;
+use crate::proto::internal::{Command, Fork};
 use crate::raft::log::append_forced;
 use crate::raft::{Membership, timeline};
 use crate::runtime::environment;
@@ -114,7 +117,9 @@ async fn leave(dir: &mut DataDir, wal: &Wal, membership: &Membership, member_id:
     // stands for all timelines of the old cluster.
     let (term, index) = wal.log_state().last.map_or((0, 0), |last| (last.term, last.index));
     let fork = Fork { term, index, is_ancestor: true, ..Fork::replacing(old, 0, Consent::LostSuffix) };
-    append_forced(wal, member_id, own, timeline::command(Change::ForcedFrom(old), vec![fork])).await?;
+    let bump = Command { op: Some(Op::RevisionBump(BUMP_REVISION)), ..Command::default() };
+    let commands = vec![timeline::command(Change::ForcedFrom(old), vec![fork]), bump];
+    append_forced(wal, member_id, own, commands).await?;
     tracing::warn!(
         old = %format_args!("{old:x}"),
         new = %format_args!("{new:x}"),

@@ -38,7 +38,7 @@
 //! # Invariants (`check.rs`)
 //! - the index equals the index that a scan of the history builds;
 //! - `compacted <= revision`, and neither ever decreases;
-//! - a request that writes creates exactly one main revision; any other request creates no revision.
+//! - a request that writes creates exactly one main revision; any other request creates no revision, except a [bump](Store::bump).
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -588,6 +588,15 @@ impl Store {
             requested.pop_front();
         }
         Ok(())
+    }
+
+    /// Raises the revision without a write, and compacts up to the new one, which is stored as the compaction mark. Returns that revision.
+    pub fn bump(&self, by: u64) -> Result<i64, ApplyError> {
+        let mut state = write(&self.state);
+        state.revision = state.revision.saturating_add_unsigned(by);
+        let revision = state.revision;
+        drop(state);
+        self.compact(revision).map(|()| revision)
     }
 
     /// The stored compaction mark, with its name; `None` before the first compaction.

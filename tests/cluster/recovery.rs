@@ -198,10 +198,11 @@ async fn recovers_from_losing_two_of_three() {
     trio[1].kill();
     // Reads the cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also asserts that the member
     // has all of those writes.
+    let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), serializable: true, ..Default::default() };
     let view = async |trio: &Cluster, at: usize| {
         let mut clients = trio[at].clients().await;
         let list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
-        let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), serializable: true, revision, ..Default::default() };
+        let all = RangeRequest { revision, ..all.clone() };
         assert_eq!(clients.kv.range(all).await.unwrap().into_inner().kvs.len(), WRITES);
         let hash = clients.maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash;
         (list.header.unwrap().cluster_id, list.members.len(), hash)
@@ -233,13 +234,21 @@ async fn recovers_from_losing_two_of_three() {
     }
     trio[0].kill();
     old_member_is_refused(&mut trio).await;
+    // Forcing a cluster compacts its history, so the pairs are compared instead of a hash.
+    let pairs = async |trio: &Cluster| trio[2].clients().await.kv.range(all.clone()).await.unwrap().into_inner().kvs;
+    let mut survivor = pairs(&trio).await;
     trio[1].kill();
     trio[2].kill();
 
     trio[2].spawn_with(&["--force-new-cluster"]);
     trio[2].until_serving().await;
     old_member_is_refused(&mut trio).await;
-    assert!(matches!(view(&trio, 2).await, (id, 1, same) if id != old && same == hash));
+    let list = trio[2].clients().await.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
+    assert!(list.header.unwrap().cluster_id != old && list.members.len() == 1);
+    let mut forced = pairs(&trio).await;
+    // The first key has been written again.
+    assert_ne!(forced.remove(0), survivor.remove(0));
+    assert_eq!((forced.len(), forced), (WRITES - 1, survivor));
 }
 
 /// The surviving third member has the last acknowledged writes in its log, and may never learn that they are committed.

@@ -9,7 +9,8 @@ use harness::in_process::{self, insist, put, single_member_config, start_all, st
 use harness::{nodes, until};
 use quorate::backup::{self, BUMP_REVISION, BackupConfig, BackupInfo, Backups, RestoreOptions, restore};
 use quorate::embed::Node;
-use quorate::{Server, embed};
+use quorate::proto::etcdserverpb::RangeRequest;
+use quorate::{ErrorKind, Server, embed};
 
 const BUMP: i64 = BUMP_REVISION as i64;
 
@@ -89,6 +90,32 @@ async fn members_share_a_timeline_until_a_cluster_is_forced() {
     assert_ne!(after.timeline, made[2].timeline);
     assert_eq!(stored(&store), [made[2].clone(), after.clone()]);
     assert_eq!(latest(&store), Ok(after));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_cluster_repeats_no_revision_of_the_lost_members() {
+    let home = tempfile::tempdir().unwrap();
+    let ports = in_process::ports();
+    let config = |at| in_process::config(home.path(), &ports, at);
+    let mut servers = start_all(config).await;
+    put(&servers[2].client(), "key", "shared").await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+    put(&servers[0].client(), "key", "lost").await;
+    let lost = servers[0].client().revision();
+    stop_all(servers).await;
+
+    // A later start finds the new revision in the state or in the log, and does not raise it again.
+    for is_forced in [true, true, false] {
+        let mut config = config(2);
+        config.force_new_cluster = is_forced;
+        let server = Server::start(config).await.unwrap();
+        let client = server.client();
+        assert_eq!(insist("a read", async || client.key("key").get().await).await.unwrap().value, "shared");
+        assert_eq!(client.revision(), lost - 1 + BUMP);
+        let before = RangeRequest::key("key").with_revision(lost);
+        assert_eq!(client.range(before).await.unwrap_err().kind(), ErrorKind::Compacted);
+        server.shutdown().await.unwrap();
+    }
 }
 
 /// Leaves a directory as a start with `force-new-cluster` does that is killed before it appends its entries.
