@@ -23,7 +23,7 @@ mod unknown;
 
 pub(super) use self::host::address;
 use self::host::{host_and_port, is_loopback};
-use super::bootstrap::client::node_url;
+use super::bootstrap::client::{host_port, node_url};
 use super::bootstrap::paxos::JOIN_MAX;
 use super::bootstrap::token::Token;
 use super::bootstrap::wire::is_name;
@@ -623,6 +623,13 @@ impl EmbedConfig {
         // Many machines resolve their own name to loopback.
         self.advertise_ip = addresses.filter_map(source_ip).find(|ip| !ip.is_loopback());
         self.advertise_ip.map_or(Ok(()), |ip| self.check_ip(ip))
+    }
+
+    /// Whether `JOIN` is known not to lead to this node. A name that does not resolve may lead anywhere. Blocks while it resolves names.
+    pub(super) fn is_outside_join(&self) -> bool {
+        let resolve = |address: &str| std::net::ToSocketAddrs::to_socket_addrs(address).map(Vec::from_iter).ok();
+        let Some(own) = self.peer_url().ok().and_then(|url| resolve(host_port(&url.to_string()))) else { return false };
+        self.join.iter().all(|entry| resolve(entry).is_some_and(|addresses| addresses.iter().all(|address| !own.contains(address))))
     }
 
     /// The configured address, or else the source address of the route to the first reachable IP address in `JOIN`. Names are skipped.

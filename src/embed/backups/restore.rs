@@ -81,7 +81,7 @@ pub struct RestoredNode {
 ///
 /// # Errors
 /// These errors leave the directory unchanged:
-/// - `Config`, also when the node's address is not known.
+/// - `Config`, also when the node's address is not known, and for a rollback on a client that `JOIN` does not list.
 /// - `Format` or `Corrupt` if the file is not a backup or is damaged.
 /// - `Locked` while a node runs in the directory.
 /// - `Io`.
@@ -120,7 +120,15 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOp
         // cluster's forks in its record. An unreadable record counts as empty.
         let RecordFile { forks: recorded_forks, server_target, .. } = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default();
         let previous = former_cluster(data_dir)?.map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks)).transpose()?;
+        // A restarting server looks for a successor only among the other servers and in `JOIN`. It misses a former client that `JOIN` does
+        // not list, so a majority of the old servers could serve the data that a rollback discards.
         let was_client = previous.as_ref().is_some_and(|previous| !previous.has_server);
+        if options.rejoin && !options.latest && was_client && config.is_outside_join() {
+            return Err(Error::Config(format!(
+                "this node is a client, and JOIN does not list its address {peer_url}, so the old servers would not hear of a rollback \
+                 here. Restore on a server, or on a node of JOIN; if all of those are lost, first list this node in JOIN on every node"
+            )));
+        }
         // With `--rejoin` the new cluster is a successor, which the old nodes join. Otherwise it is a copy, which replaces no cluster.
         let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
         // As after a recovery, the cluster returns to its full size as soon as nodes join it.
@@ -130,16 +138,6 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOp
         let mut restored = stage(file.as_ref(), &config, options, record, &takeover)?;
         owner.give(&working);
         restored.server.aside = install_staged(data_dir)?;
-
-        // Warn if the old servers cannot find this node, because a majority of them could then elect a leader and serve the old data. A
-        // restarting server looks for a successor only among the other servers and in `JOIN`, so it misses a former client that `JOIN` does
-        // not list. It learns of the new cluster only once a node of `JOIN` has joined that cluster.
-        if options.rejoin && was_client && !config.join_urls().contains(&peer_url) {
-            tracing::warn!(
-                "this node was a client, and JOIN does not list its address, so old servers may serve their data before they hear of it. \
-                 After this node, start only one node of JOIN. Start the others once `quorate node list` shows that node as a client"
-            );
-        }
         Ok(restored)
     };
     let restored = build_and_swap().inspect_err(|_| {

@@ -286,6 +286,13 @@ async fn gap_needs_consent_and_the_returning_tail_is_reported_until_acknowledged
     assert_eq!(assert_united(&fleet, &[0, 1], "before the gap").await, recovered);
 }
 
+/// A command with the settings of a node, whose `JOIN` lists the first node and this one.
+fn listing_itself(fleet: &Fleet, node: usize) -> std::process::Command {
+    let mut command = fleet.node_command(node);
+    command.env("JOIN", format!("{},{}", fleet.address(0), fleet.address(node)));
+    command
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn restore_replaces_a_cluster_only_once_that_is_stopped() {
@@ -298,7 +305,7 @@ async fn restore_replaces_a_cluster_only_once_that_is_stopped() {
     let backup = back_up(&fleet, store.path());
     put(&fleet, "later").await;
     let restore_at = |fleet: &mut Fleet, node| {
-        run(fleet.node_command(node).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+        run(listing_itself(fleet, node).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
         fleet.start(&[node]);
     };
 
@@ -508,7 +515,7 @@ async fn rollback_that_started_out_of_reach_is_reported_until_it_is_chosen() {
     put(&fleet, "later").await;
 
     fleet.kill(&[client]);
-    let printed = run(fleet.node_command(client).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+    let printed = run(listing_itself(&fleet, client).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
     assert!(printed.contains("still serves"), "{printed}");
     fleet.process(server).unwrap().signal(Signal::STOP);
     fleet.start(&[client]);
@@ -525,8 +532,7 @@ async fn rollback_that_started_out_of_reach_is_reported_until_it_is_chosen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn rollback_on_a_client_outside_join_advises_the_order_of_starts() {
-    const ADVICE: &str = "start only one node of JOIN";
+async fn rollback_on_a_client_outside_join_is_refused() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = loopback_fleet(binary(), 4, 3);
     let client = 3;
@@ -538,29 +544,15 @@ async fn rollback_on_a_client_outside_join_advises_the_order_of_starts() {
     put(&fleet, "later").await;
     fleet.kill(&all);
 
-    let roll_back = |fleet: &Fleet, node| {
-        let output = fleet.node_command(node).arg("restore").arg(&backup).args(["--node", "--rejoin"]).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stderr).unwrap()
-    };
-    let warnings = roll_back(&fleet, client);
-    assert!(warnings.contains(ADVICE), "{warnings}");
+    let roll_back = |fleet: &Fleet, node| outcome(fleet.node_command(node).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+    let (code, _, refusal) = roll_back(&fleet, client);
+    assert!(code != 0 && refusal.contains("Restore on a server, or on a node of JOIN"), "{refusal}");
 
-    fleet.start(&[client]);
-    let cluster = until_writable(&fleet, &[client]).await;
-    let (relay, others) = SERVERS.split_at(1);
-    fleet.start(relay);
-    until_role(&fleet, relay, "client").await;
-    fleet.start(others);
-    assert_eq!(until_writable(&fleet, &all).await, cluster);
-    for node in all {
-        assert!(!has_warning(&fleet.health(node).await, "writes-set-aside"));
-    }
-
-    // The former servers are clients now, but they are in `JOIN`.
-    fleet.kill(&all);
-    let warnings = roll_back(&fleet, SERVERS[0]);
-    assert!(!warnings.contains(ADVICE), "{warnings}");
+    assert_eq!(roll_back(&fleet, SERVERS[0]).0, 0);
+    fleet.start(&SERVERS[..1]);
+    until_writable(&fleet, &SERVERS[..1]).await;
+    fleet.start(&all[1..]);
+    assert_united(&fleet, &all, "in the backup").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -98,7 +98,10 @@ pub async fn repeated_rollback(site: &Site) -> Result<usize, String> {
 async fn roll_back(site: &Site, absent: usize, intent: Intent, replaced: &[ClusterId], revision: i64) -> Result<ClusterId, String> {
     let mut hosts = site.shuffled_hosts();
     hosts.retain(|host| *host != absent);
-    let is_unknown_to_servers = site.mode == Mode::Nodes && hosts[0] >= CORE && !site.cluster.accepts_clients(hosts[0]);
+    // A rollback is refused on a client outside `JOIN`.
+    if site.mode == Mode::Nodes && hosts[0] >= CORE && !site.cluster.accepts_clients(hosts[0]) {
+        hosts.swap(0, 1);
+    }
     hosts.iter().for_each(|host| site.stop(*host));
 
     let restored_hosts = if matches!(intent, Intent::OwnList) { &hosts[..] } else { &hosts[..1] };
@@ -112,13 +115,9 @@ async fn roll_back(site: &Site, absent: usize, intent: Intent, replaced: &[Clust
 
     restored_hosts.iter().for_each(|host| site.start(*host));
     site.until("the restored cluster takes a write", async || site.write(hosts[0]).await).await?;
-    // After a restore on a client outside `JOIN`, the command advises to start one node of `JOIN` before the others.
-    let relay = hosts.iter().copied().find(|host| is_unknown_to_servers && *host < CORE);
-    for group in [relay.as_slice(), &hosts] {
-        group.iter().for_each(|host| site.start(*host));
-        let have_joined = async || group.iter().all(|host| site.cluster_of(*host) == site.cluster_of(hosts[0]));
-        site.until("the other machines join the restored cluster", have_joined).await?;
-    }
+    hosts.iter().for_each(|host| site.start(*host));
+    let have_joined = async || hosts.iter().all(|host| site.cluster_of(*host) == site.cluster_of(hosts[0]));
+    site.until("the other machines join the restored cluster", have_joined).await?;
     site.write_anywhere().await?;
     Ok(to)
 }
