@@ -112,6 +112,7 @@ impl Api {
     /// newest leases. The caller needs the permission to read the keys of every lease. `account` is as in `time_to_live`.
     pub async fn leases(&self, caller: &Caller, account: Option<&Account>) -> Result<LeaseLeasesResponse> {
         self.check_known(caller)?;
+        self.member.check_has_data()?;
         let count = lock(&self.member.machine.lessor).len();
         let _admitted = match account {
             Some(account) => account.admit_read(count * LISTED_BYTES).await?,

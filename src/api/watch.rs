@@ -97,10 +97,16 @@ pub(super) fn admit_with_first_leader(
 impl Api {
     /// Resolves to an error when a long-lived stream must be closed. That happens if:
     /// - the server is stopping;
+    /// - the stream watches keys at a new member, which would report old writes as new ones while it catches up;
     /// - the client requires a leader, and there has been none for [`LEADERLESS_CHECKS`] election timeouts;
     /// - the stream renews leases, and the member *sheds* its clients: it has fallen behind, and sends them to other members;
     /// - a test server injects an error.
     pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> BoxFuture<'static, Error> {
+        if path == super::methods::WATCH.path
+            && let Err(error) = self.member.check_has_data()
+        {
+            return std::future::ready(error).boxed();
+        }
         let member = self.member.clone();
         let stop = self.stop.clone();
         let requires_leader = requires_leader(headers);

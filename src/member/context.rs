@@ -174,6 +174,8 @@ pub(super) struct MemberContext {
     /// See [`set_shedding`](Self::set_shedding). `is_shedding` mirrors this channel, so that requests can check it without a lock.
     pub shedding: watch::Sender<bool>,
     is_shedding: AtomicBool,
+    /// See [`check_has_data`](Self::check_has_data).
+    has_data: AtomicBool,
     /// Counts the calls in flight, and refuses new ones while this member is about to be removed.
     pub(super) admission: Admission,
     pub controls: NodeControls,
@@ -209,6 +211,7 @@ impl MemberContext {
         }
 
         Arc::new(MemberContext {
+            has_data: AtomicBool::new(!identity.joined),
             identity,
             dir: options.member_dir.clone().map(HeldDir::open).map(Arc::new),
             options,
@@ -385,6 +388,25 @@ impl MemberContext {
 
     pub fn check_not_shedding(&self) -> Result<()> {
         if self.is_shedding.load(Ordering::Relaxed) { Err(Error::Unavailable(Outage::Behind)) } else { Ok(()) }
+    }
+
+    /// Refuses a read of the local state on a member that has joined its cluster, and has never caught up. Such a member lacks even old
+    /// keys. It has them once it has applied the entry in which it publishes itself, or has passed a read barrier.
+    pub fn check_has_data(&self) -> Result<()> {
+        if !self.has_data.load(Ordering::Relaxed) {
+            if !self.leadership.is_sole_voter() && lock(&self.machine.members).attributes(self.id()).is_none() {
+                return Err(Error::Unavailable(Outage::Behind));
+            }
+            self.note_has_data();
+        }
+        Ok(())
+    }
+
+    pub fn note_has_data(&self) {
+        // Every read gets here, and a store would make the threads contend.
+        if !self.has_data.load(Ordering::Relaxed) {
+            self.has_data.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Rejects writes if this member's node is read-only or its cluster has diverged (`controls`), if its state is corrupt or halted, or if

@@ -71,6 +71,7 @@ impl ReadIndex {
     pub async fn member_barrier(&self) -> Result<()> {
         self.ctx.check_running()?;
         if self.ctx.leadership.is_sole_voter() {
+            self.ctx.note_has_data();
             return Ok(());
         }
 
@@ -91,7 +92,9 @@ impl ReadIndex {
             self.ctx.counters().slow_read_indexes.inc();
         }
         // The outer error is that of the wait. The inner one means that `confirm_batch` has dropped the read without an answer.
-        confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))
+        confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))?;
+        self.ctx.note_has_data();
+        Ok(())
     }
 
     /// Confirms all waiting reads, one round per batch. Normally one round runs at a time (`LIMITS.in_flight`). On a slow link the batcher

@@ -226,7 +226,9 @@ impl Member {
     pub async fn read_only_txn(&self, caller: &Caller, request: &TxnRequest, account: Option<&Account>) -> Result<TxnResponse> {
         txn::check_txn(request, self.options.max_txn_ops)?;
         self.ctx.check_not_quarantined()?;
-        if !txn::is_serializable(request) {
+        if txn::is_serializable(request) {
+            self.ctx.check_has_data()?;
+        } else {
             self.reads.data_barrier().await?;
         }
         self.ctx.check_running()?;
@@ -331,6 +333,7 @@ impl Member {
         self.ctx.check_not_quarantined()?;
         if request.serializable {
             self.ctx.check_running()?;
+            self.ctx.check_has_data()?;
         } else {
             self.reads.data_barrier().await?;
         }
@@ -475,6 +478,11 @@ impl Member {
             self.reads.barrier().await?;
         }
         self.snapshot_server.begin().await
+    }
+
+    /// Fails on a new member that has yet to receive its cluster's data.
+    pub fn check_has_data(&self) -> Result<()> {
+        self.ctx.check_has_data()
     }
 
     /// The users and roles as this member knows them.

@@ -57,7 +57,9 @@ async fn assert_consistent(servers: &[&Server]) {
 /// The value in the member's own store, by a serializable read.
 async fn local_value(client: &Client, key: &str) -> Option<String> {
     let request = RangeRequest { key: key.to_owned().into(), serializable: true, ..Default::default() };
-    let found = client.range(request).await.unwrap();
+    // A new member refuses the read until it has caught up.
+    let is_behind = |error: &Error| matches!(error, Error::Unavailable(_));
+    let found = harness::in_process::retry_if("a read", is_behind, || client.range(request.clone())).await;
     found.kvs.first().map(|kv| String::from_utf8(kv.decode().unwrap().value.to_vec()).unwrap())
 }
 

@@ -402,7 +402,7 @@ async fn learner_joins_and_is_promoted() {
     until("the member knows that it is a learner", async || learner.client().last_status().is_learner).await;
     // Check which requests a learner serves, and which it refuses.
     let own = || RangeRequest { key: "before".into(), serializable: true, ..Default::default() };
-    until("the member has the log", async || learner.client().range(own()).await.unwrap().count == 1).await;
+    until("the member has the log", async || learner.client().range(own()).await.is_ok_and(|found| found.count == 1)).await;
     let mut kv = KvClient::new(learner.channel.clone());
     assert_eq!(kv.range(own()).await.unwrap().into_inner().kvs.len(), 1);
     assert_refused!(kv.range(RangeRequest { serializable: false, ..own() }).await, etcd::LEARNER);
@@ -677,4 +677,22 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     assert_eq!(works(&members[1], "member list").lines().count(), 3);
     until_removed(learner.server).await;
     stop(members).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_member_answers_no_read_before_it_has_the_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = [("a", free_port()), ("b", free_port())];
+    let first = TestMember::start(member_config(&dir.path().join("a"), "a", cluster[0].1, &cluster[..1])).await.unwrap();
+    for number in 0..40 {
+        put(&first.server.client(), &format!("other/{number}"), &"x".repeat(500_000)).await;
+    }
+    put(&first.server.client(), "key", "old").await;
+    let add = MemberAddRequest { peer_urls: vec![url(cluster[1].1)], is_learner: true };
+    ClusterClient::new(first.channel.clone()).member_add(add).await.unwrap();
+
+    let new = TestMember::start(joining_config(&dir.path().join("b"), "b", cluster[1].1, &cluster)).await.unwrap();
+    let read = RangeRequest { serializable: true, ..RangeRequest::key("key") };
+    let found = harness::eventually("a read", TIMEOUT, async || KvClient::new(new.channel.clone()).range(read.clone()).await).await;
+    assert_eq!(found.into_inner().count, 1);
 }
