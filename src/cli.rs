@@ -279,11 +279,16 @@ fn read_settings(
                 notes.push(Note::warning(format!("ignored because a configuration file is set: {}", ignored.join(", "))));
             }
 
+            let by_flag = assignments.iter().filter(|given| given.flag.name == "data-dir").map(|given| (&*given.source, &given.value));
+            let given = by_flag.chain(variables.get("ETCD_DATA_DIR").map(|dir| ("ETCD_DATA_DIR", dir)));
+            settings.standalone.ignored_data_dirs = given.map(|(source, dir)| (source.into(), dir.into())).collect();
+
             let text =
                 read_file(Path::new(&path)).map_err(|err| Error::Config(format!("cannot read the configuration file {path:?}: {err}")))?;
             let mut load = || {
                 let (assignments, unknown_keys) = yaml::assignments(&text)?;
                 notes.extend(unknown_keys);
+                settings.standalone.ignored_data_dirs.extend(yaml::misspelt_data_dir(&text)?);
                 apply(settings, notes, &assignments, refuse)
             };
             load().map_err(|error| match error {

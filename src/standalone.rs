@@ -48,6 +48,7 @@ mod directory;
 mod first_start;
 pub(crate) mod lifecycle;
 mod meeting;
+mod nearby;
 mod peers;
 pub(crate) mod port;
 mod restore;

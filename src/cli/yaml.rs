@@ -9,6 +9,8 @@
 //!
 //! The configuration file of an embedded node has other keys, and no sections. [`plain_entries`] parses it with the same limits.
 
+use std::path::PathBuf;
+
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
@@ -79,6 +81,14 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
         }
     }
     Ok((assignments, notes))
+}
+
+/// A key such as `data_dir` or `dataDir`, which has no effect, with its directory.
+pub(super) fn misspelt_data_dir(text: &str) -> Result<Option<(String, PathBuf)>> {
+    let is_misspelt = |key: &str| !key.eq_ignore_ascii_case("data-dir") && key.replace(['_', '-'], "").eq_ignore_ascii_case("datadir");
+    Ok(entries(text)?
+        .into_iter()
+        .find_map(|(key, value)| Some((format!("the key {key}"), value.as_str().filter(|_| is_misspelt(&key))?.into()))))
 }
 
 /// Flattens a section to lower-case keys, with `outer.inner` for nested sections. [`DEPTH_MAX`] bounds the recursion.

@@ -20,6 +20,8 @@ pub struct StandaloneOptions {
     pub(crate) root_password_file: Option<PathBuf>,
     /// Whether a start changes the password of the user root to the configured one, if they differ.
     pub(crate) resets_root_password: bool,
+    /// The data directories that ignored settings name, each with the setting.
+    pub(crate) ignored_data_dirs: Vec<(String, PathBuf)>,
 }
 
 /// A password, which `Debug` hides.
@@ -41,6 +43,7 @@ impl Default for StandaloneOptions {
             root_password: None,
             root_password_file: None,
             resets_root_password: false,
+            ignored_data_dirs: Vec::new(),
         }
     }
 }

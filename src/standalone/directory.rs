@@ -29,7 +29,7 @@ const SEEN_RUNNING: &str = "seen-running";
 /// it renames that directory to `RECOVERED`. From then on, every start resumes the installation of that member. A crash can leave the
 /// installation half done, because the state and a log in a separate `--wal-dir` cannot be replaced in one atomic step.
 pub(super) const RECOVERING: &str = "recovering";
-const RECOVERED: &str = "recovered";
+pub(super) const RECOVERED: &str = "recovered";
 
 /// The content of a data directory.
 #[derive(Debug, PartialEq)]

@@ -26,7 +26,7 @@ use super::directory::{self, Content};
 use super::meeting::{self, OldSuccessors, Visitor};
 use super::peers::{Answer, Caller, listed};
 use super::port::{Phase, Port, describe, membership_of};
-use super::{first_start, restore, root_password};
+use super::{first_start, nearby, restore, root_password};
 use crate::backup::{Backups, Finding, StoreSurvey};
 use crate::config::{ClusterState, Config, Password, StandaloneOptions};
 use crate::error::{Error, Result};
@@ -143,6 +143,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             tracing::warn!("the root password begins or ends with whitespace, which is a part of it");
         }
         self.options.backups().map(|store| StoreSurvey::new(store, Vec::new(), self.options.restores)).transpose()?;
+        nearby::check(self.config, self.options)?;
 
         let stop = self.stop;
         loop {

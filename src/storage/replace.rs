@@ -49,6 +49,13 @@ pub(crate) const RESTORING: &str = "restoring";
 const CHANGING: &str = "changing-";
 pub(crate) const OLD: &str = "old-";
 
+/// Whether a subdirectory of a data directory is one that a replacement creates.
+pub(crate) fn is_work_dir(dir: &Path) -> bool {
+    dir.file_name()
+        .and_then(|name| name.to_str())
+        .is_some_and(|name| [RESTORING, CHANGING, OLD].iter().any(|start| name.starts_with(start)))
+}
+
 /// Calls `write` to fill an empty directory durably, then installs that directory as the member of `data_dir`. Returns the result of
 /// `write`, and the previous member's new location if there was a previous member.
 ///

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod cli;
+mod directories;
 mod docs;
 mod operator;
 mod test_server;
