@@ -128,6 +128,7 @@ mod refusals;
 mod repair;
 mod request_size;
 mod requests;
+mod retention;
 mod scrubber;
 mod snapshot_receiver;
 mod snapshot_server;

@@ -364,8 +364,8 @@ impl LeaderTracker {
     }
 
     /// Waits until the leader changes or becomes unknown.
-    pub(super) async fn changed(&self) {
-        self.leader_changed.notified().await;
+    pub(super) fn changed(&self) -> impl Future<Output = ()> {
+        self.leader_changed.notified()
     }
 
     /// Waits until this member no longer regards `leader` as the leader.

@@ -20,7 +20,6 @@
 //! - A member catches up before it raises the alarm, because the others may have freed space that it still counts.
 //! - An alarm raised by a client is disarmed only by a client.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -35,6 +34,7 @@ use super::fitness::Fitness;
 use super::memory::{self, StateBound};
 use super::proposer::Proposer;
 use super::read_index::ReadIndex;
+use super::retention::Retention;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::background::{BackgroundWriter, Quota};
@@ -60,6 +60,9 @@ const ALARM_TIME_MIN: Duration = Duration::from_secs(5);
 /// The fill beyond which [`compact_for_space`](Maintenance::compact_for_space) shortens the history; and how often that is checked.
 const COMPACTION_FILL: f64 = 0.75;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a retention of a number of revisions is applied, as in etcd.
+const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How long a write waits for a compaction to free memory. After that it fails with `too many requests`.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -275,36 +278,31 @@ impl Maintenance {
 
     /// As the leader, compacts old revisions as configured.
     pub async fn compact_automatically(self: Arc<Self>, auto: AutoCompaction) {
-        // etcd's schedule. Revision mode compacts at each poll, every five minutes. Periodic mode compacts once in each period, but at
-        // least hourly, and polls ten times as often to sample the revision.
-        let (poll_interval, compaction_interval) = match auto {
-            AutoCompaction::Revision(_) => (Duration::from_secs(300), Duration::ZERO),
-            AutoCompaction::Periodic(period) => {
-                let interval = period.min(Duration::from_secs(3600));
-                ((interval / 10).max(Duration::from_millis(100)), interval)
-            }
-        };
+        match auto {
+            AutoCompaction::Revision(keep) => loop {
+                self.compact_as_leader(self.ctx.store().revision().saturating_sub(keep)).await;
+                sleep(REVISION_MODE_INTERVAL).await;
+            },
+            AutoCompaction::Periodic(period) => self.compact_periodically(period).await,
+        }
+    }
+
+    /// Follows etcd's schedule: compacts once in each period, but at least hourly, and samples the revision ten times as often.
+    async fn compact_periodically(&self, period: Duration) {
+        let interval = period.min(Duration::from_secs(3600));
+        let mut retention = Retention::open(period, self.ctx.dir.clone(), self.ctx.store().revision()).await;
         let mut due = Instant::now();
-
-        // In periodic mode, the samples: the time and the revision of each earlier poll, oldest first.
-        let mut seen: VecDeque<(Instant, i64)> = VecDeque::new();
         loop {
+            // A process that is short-lived has to compact as soon as it leads.
+            let leader_change = self.ctx.leadership.changed();
             let now = Instant::now();
-            let newest = self.ctx.store().revision();
-            let revision = match auto {
-                AutoCompaction::Revision(keep) => newest.saturating_sub(keep),
-                AutoCompaction::Periodic(period) => {
-                    seen.push_back((now, newest));
-                    // Compact to the newest sample that is at least one period old.
-                    let old = seen.iter().take_while(|(at, _)| now.duration_since(*at) >= period).count();
-                    seen.drain(..old).next_back().map_or(0, |(_, revision)| revision)
-                }
-            };
-
+            let revision = retention.sample(self.ctx.store().revision());
             if now >= due && self.compact_as_leader(revision).await {
-                due = now + compaction_interval;
+                due = now + interval;
             }
-            sleep(poll_interval).await;
+            let (newest, compacted) = self.ctx.store().revisions();
+            retention.save(newest, compacted).await;
+            let _ = timeout((interval / 10).max(Duration::from_millis(100)), leader_change).await;
         }
     }
 
@@ -409,6 +407,33 @@ mod tests {
         })
         .await;
         assert!(compactions.len() as u64 <= began.elapsed().as_secs());
+    }
+
+    #[tokio::test]
+    async fn periodic_compaction_outlasts_restarts_and_keeps_the_period() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("member/retained-since");
+        let start = async || {
+            let config = crate::Config { auto_compaction_retention: "1h".into(), ..crate::Config::default() };
+            crate::Server::start(config.with_data_dir(dir.path()).without_listeners()).await.unwrap()
+        };
+        let server = start().await;
+        for _ in 0..3 {
+            put(server.member()).await.unwrap();
+        }
+        harness::until("a sample is saved", async || file.exists()).await;
+        server.shutdown().await.unwrap();
+
+        let server = start().await;
+        sleep(Duration::from_millis(300)).await;
+        assert_eq!(server.member().store().revisions().1, -1);
+        server.shutdown().await.unwrap();
+
+        std::fs::write(&file, "3 1700000000000\n").unwrap();
+        let server = start().await;
+        harness::until("the old history is compacted", async || server.member().store().revisions().1 == 3).await;
+        harness::until("a new sample is saved", async || std::fs::read_to_string(&file).unwrap().starts_with("4 ")).await;
+        server.shutdown().await.unwrap();
     }
 
     /// Compacts while a read holds the history for longer than a request may take.

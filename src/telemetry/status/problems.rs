@@ -616,9 +616,12 @@ impl Status {
             NodeRole::EtcdClient => String::new(),
             _ => format!("`quorate usage {at}` shows the keys that fill the store. "),
         };
+        // Embedded nodes compact by default.
+        let retention =
+            if self.role == NodeRole::Member { " `--auto-compaction-retention` keeps the history short from then on." } else { "" };
         let action = format!(
-            "{usage}Delete keys that are not needed, get this status again, and discard the history: `etcdctl compact {revision} {at}`. \
-             {rest}"
+            "{usage}Delete keys that are not needed, get this status again, and discard the history: `etcdctl compact {revision} {at}`.\
+             {retention} {rest}"
         );
         if self.health.has_alarm(AlarmType::Nospace) {
             let detail = "The NOSPACE alarm is raised: puts and new leases are refused. Reads and deletes work.";
