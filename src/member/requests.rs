@@ -34,6 +34,7 @@ use std::sync::{Arc, RwLockReadGuard};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message;
+use tokio::time::Instant;
 
 use super::Member;
 use super::maintenance::{put_cost, txn_cost};
@@ -460,8 +461,8 @@ impl Member {
         hash
     }
 
-    /// Starts a backup. By default it uses this member's local state, as in etcd, because the quorum may be lost and this state may be all
-    /// that is left to restore. With `newest` the backup includes every acknowledged write, except on a learner, which cannot confirm that.
+    /// Starts a backup that includes every acknowledged write. A member without a leader uses its local state instead, as in etcd, because
+    /// that may be all that is left to restore. With `newest` it fails instead, except on a learner.
     pub async fn start_backup(&self, newest: bool) -> Result<SnapshotStart> {
         self.ctx.check_not_quarantined()?;
         self.ctx.check_running()?;
@@ -476,8 +477,26 @@ impl Member {
 
         if newest && !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
+        } else {
+            self.catch_up_while_led().await?;
+            if !self.ctx.leadership.has_leader() {
+                self.ctx.check_has_data()?;
+            }
         }
         self.snapshot_server.begin().await
+    }
+
+    /// Waits until this member has every acknowledged write, or no leader.
+    async fn catch_up_while_led(&self) -> Result<()> {
+        let deadline = self.ctx.deadline();
+        while self.ctx.leadership.has_leader() {
+            // A lost quorum takes a moment to show.
+            match self.ctx.within(self.options.election_timeout, self.reads.member_barrier()).await.flatten() {
+                Err(error) if error.is_transient() && Instant::now() < deadline => self.ctx.pause(self.options.heartbeat).await?,
+                outcome => return outcome,
+            }
+        }
+        Ok(())
     }
 
     /// Fails on a new member that has yet to receive its cluster's data.

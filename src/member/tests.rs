@@ -437,3 +437,12 @@ async fn member_without_a_token_provider_refuses_logins_and_tokens() {
     assert!(matches!(member.users.log_in(login).await, Err(Error::Apply(ApplyError::AuthFailed))));
     assert!(matches!(member.users.identify(Some("token.1".as_bytes()), None, true), Err(Unidentified::InvalidToken)));
 }
+
+#[tokio::test]
+async fn snapshot_of_a_follower_has_every_acknowledged_write() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    for _ in 0..50 {
+        put(&members[0]).await.unwrap();
+        assert_eq!(members[1].start_backup(false).await.unwrap().pin.at(), members[0].store().revision());
+    }
+}
