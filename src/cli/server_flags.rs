@@ -159,7 +159,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(BACKUPS, "backup-keep", Number, "5", "Keep the newest N backups; 0 keeps all.", standalone.backup.keep = uint),
     set!(BACKUPS, "backup-continuous", Time, "", "Interval at which the committed log is shipped to backup-store. 0: never. Default: 5s, unless backup-schedule is set.", standalone.backup.continuous = interval),
     set!(BACKUPS, "backup-key-file", Text, "", "Path of a file from `quorate backup key`. Backups are encrypted with its first key.", standalone.backup.key_file = path),
-    set!(BACKUPS, "restore", Text, "never", "'auto' to restore the latest state in backup-store instead of bootstrapping an empty cluster. Needs initial-cluster-state=auto.", standalone.restores = one_of(RESTORE_MODES)),
+    set!(BACKUPS, "restore", Text, "never", "'auto' to restore the latest state in backup-store when all disks are lost, instead of waiting. Needs initial-cluster-state=auto.", standalone.restores = one_of(RESTORE_MODES)),
 
     set!(COMPACTION, "auto-compaction-mode", Text, "periodic", "Unit of auto-compaction-retention: 'periodic' for time, 'revision' for a number of revisions.", config.auto_compaction_mode = one_of(COMPACTION_MODES)),
     set!(COMPACTION, "auto-compaction-retention", Amount, "0", "History to retain: a duration such as 5m, a number of hours, or (mode 'revision') a number of revisions. 0: auto compaction is off.", config.auto_compaction_retention = text),

@@ -207,7 +207,7 @@ pub struct EmbedConfig {
     /// Where backups are stored, and when the leader makes them. A store alone means continuous backups. Should be
     /// the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
-    /// Whether nodes that would bootstrap an empty cluster restore the latest state in the store of `backup` instead (`KV_RESTORE=auto`).
+    /// Whether empty nodes restore the latest state in the store of `backup`, instead of waiting for an operator (`KV_RESTORE=auto`).
     /// They wait if they cannot tell that a restore is safe. This setting has no effect on a node that has or finds a cluster.
     /// [`Node::start`](super::Node::start) refuses a configuration that enables it; use [`Node::supervise`](super::Node::supervise).
     pub auto_restore: bool,

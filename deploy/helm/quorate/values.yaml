@@ -118,7 +118,7 @@ backup:
   keep: 14
   # The interval at which the log is shipped between them. Empty: never.
   continuous: 5s
-  # If all members are empty, they restore the store's latest state instead of starting an empty cluster.
+  # If all members are empty, they restore the store's latest state instead of waiting for a restore.
   selfRestore: true
   # A CronJob that restores the latest state into a temporary directory, and fails if that does not work.
   check:
