@@ -1,5 +1,6 @@
 //! Members that are of no use to their clients, and past faults that must not slow a failover. Time is simulated, so the limits are exact.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -122,6 +123,7 @@ fn leader_that_large_requests_do_not_reach_hands_over() {
 #[test]
 fn useless_handovers_become_rare_and_health_names_the_cause() {
     for is_everywhere in [false, true] {
+        let (checks, failed_checks) = (Cell::new(0), Cell::new(0));
         with_three(async |cluster, _, [follower, _]| {
             if is_everywhere {
                 cluster.net().set(NetworkConditions { packet_bytes_max: PACKET_BYTES, ..NetworkConditions::default() });
@@ -136,16 +138,27 @@ fn useless_handovers_become_rare_and_health_names_the_cause() {
                 }
             });
             let mut leaders = Vec::new();
-            let mut failed_checks = 0;
-            for _ in 0..300 {
+            let mut handed_over = 0;
+            for second in 0..300 {
                 sleep(SECOND).await;
-                leaders.extend(cluster.leader());
-                failed_checks += usize::from(cluster.health(follower).await == Some(Err("UNFIT requests_failing".into())));
+                if let Some(leader) = cluster.leader().filter(|leader| leaders.last() != Some(leader)) {
+                    leaders.push(leader);
+                    handed_over = second;
+                }
+                let health = cluster.health(follower).await;
+                // Under each new leader, a large request has to go unanswered again first.
+                let is_on_trial = second < handed_over + 10 && health == Some(Ok(()));
+                let names_the_cause = health == Some(Err("UNFIT requests_failing".into()));
+                assert!(
+                    is_on_trial || names_the_cause,
+                    "everywhere: {is_everywhere}, at {second} s, led since {handed_over} s: {health:?}"
+                );
+                checks.set(checks.get() + 1);
+                failed_checks.set(failed_checks.get() + usize::from(names_the_cause));
             }
-            leaders.dedup();
             assert!(leaders.len() <= 12, "everywhere: {is_everywhere}, {leaders:?}");
-            assert!(failed_checks >= 250, "everywhere: {is_everywhere}, {failed_checks}");
         });
+        assert!(6 * failed_checks.get() >= 5 * checks.get(), "everywhere: {is_everywhere}, {failed_checks:?} of {checks:?}");
     }
 }
 
