@@ -177,7 +177,7 @@ pub use salvage::Salvage;
 pub(crate) use store::is_missing;
 pub use store::{BackupInfo, LastTry, Soundness};
 pub(crate) use supervisor::NodeSite;
-pub(crate) use survey::{Finding, RestorePoint, StoreSurvey, backups_exist};
+pub(crate) use survey::{Finding, RestorePoint, StoreSurvey, backups_exist, restore_on_members};
 pub(crate) use takeover::{Previous, Takeover};
 pub(crate) use watch::{Activity, Watch};
 

@@ -20,11 +20,11 @@ const READ_BYTES: usize = 256 << 10;
 /// The bytes of a backup.
 pub(super) type BackupSource = Box<dyn Read + Send>;
 
-/// Returns the cluster's id and committed revision, in the header of a linearizable read. A backup that starts afterwards has at least this
-/// revision, unless it is taken from a lagging member, such as a learner.
+/// Returns a header with the cluster's id and committed revision. A backup that starts afterwards has at least this revision, unless it is
+/// taken from a lagging member, such as a learner.
 ///
 /// # Errors
-/// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.
+/// Fails without a quorum, and at a learner.
 pub(super) async fn committed(client: &Client) -> Result<ResponseHeader> {
     // The request lists the alarms. Unlike a read of keys, that is answered by a suspended cluster too.
     Ok(client.alarm(AlarmRequest::default()).await?.header.unwrap_or_default())

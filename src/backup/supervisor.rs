@@ -267,10 +267,8 @@ impl Supervisor {
             let remedy = match self.subject {
                 Subject::Node(..) => format!("stop the nodes and run `quorate restore {path} --latest --node --rejoin` on one of them"),
                 Subject::Member(_) => format!(
-                    "stop the members, and restore over each one's directory with its own settings: \
-                     `quorate restore {path} --latest --rejoin --name NAME --data-dir DIR --initial-cluster LIST`, and with \
-                     `--initial-cluster-token` if they have one (docs/recovery.md), or \
-                     in the Helm chart with restore.from={path},restore.to=latest (docs/kubernetes.md)"
+                    "{} (docs/recovery.md), or in the Helm chart set restore.from={path},restore.to=latest (docs/kubernetes.md)",
+                    super::survey::restore_on_members(&path.to_string())
                 ),
             };
             format!(

@@ -109,12 +109,12 @@ pub(crate) enum Finding {
     Wait(String),
 }
 
-impl Finding {
-    /// The finding for a caller that does not restore by itself. `remedy` tells the operator how to restore.
-    pub fn without_restore(self, remedy: &str) -> Finding {
-        let Finding::Restore(point) = self else { return self };
-        Finding::Wait(backups_exist(point.revision, remedy))
-    }
+/// How an operator restores standalone members from a store, or from a backup in one.
+pub(crate) fn restore_on_members(store: &str) -> String {
+    format!(
+        "stop the members, and run `quorate restore {store} --latest --rejoin --name NAME --data-dir DIR --initial-cluster LIST` on each, \
+         with its own values, and with `--initial-cluster-token` if they have one"
+    )
 }
 
 /// The reason that no empty cluster starts beside backups.
@@ -161,6 +161,12 @@ impl StoreSurvey {
             creatable: (!restores && !BackupLocation::is_object_store(&config.dir)).then(|| open.store.path("")),
             open,
         })
+    }
+
+    /// The store as an [argument] of a printed command.
+    pub fn argument(&self) -> String {
+        let path = self.open.store.path("");
+        argument(path.to_string_lossy().trim_end_matches('/'), "STORE").to_owned()
     }
 
     /// Reads the store, and returns the finding. The read may take any time, provided that it makes progress. If no read is due yet,
@@ -219,9 +225,10 @@ impl StoreSurvey {
                 "cluster {:x} was seen writing to the backup store {}, and may still run without these machines, so they do not restore \
                  it. To join that cluster, list its running machines in `JOIN` (nodes) or `--initial-cluster` (standalone members), and \
                  restart. For a separate cluster, use another store. If these machines are meant to take its place, stop one, and run \
-                 `quorate restore STORE --latest` there, for a node with `--node --rejoin`",
+                 `quorate restore {} --latest` there, for a node with `--node --rejoin`",
                 self.seen_running,
-                store.display()
+                store.display(),
+                self.argument()
             ),
             finding if self.watch.remaining().is_zero() => return finding,
             _ => format!("watching the backup store {} for {needed:?}, to make sure that its cluster no longer runs", store.display()),

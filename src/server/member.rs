@@ -388,7 +388,7 @@ impl OpenMember {
     }
 }
 
-/// Opens and locks the data directory. First finishes an interrupted restore, and converts a directory of etcd.
+/// Opens and locks the data directory. First waits for its disk, finishes an interrupted restore, and converts a directory of etcd.
 async fn open_directory(config: &Config, origin: &Origin, tls: &mut Tls, given_up: &(dyn Fn() -> bool + Sync)) -> Result<DataDir> {
     let path = config.effective_data_dir();
     finish_interrupted(&path)?;

@@ -63,10 +63,6 @@ const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// timeouts to hear from that member.
 const JOIN_TIMEOUTS: u32 = 15;
 
-/// How an operator restores standalone members.
-const RESTORE_BY_HAND: &str = "stop the members, and run `quorate restore STORE --latest --rejoin` on each, with its --name, --data-dir, \
-                               --initial-cluster and --initial-cluster-token";
-
 /// The ports and the server of a process. The simulation replaces them.
 pub(crate) trait Machine {
     /// Opens the ports without a server, unless they are open. Returns the connector to the other members.
@@ -462,13 +458,15 @@ impl<M: Machine> Lifecycle<'_, M> {
         };
 
         let finding = survey.poll().await;
-        if !self.options.restores {
-            return Ok(finding.without_restore(RESTORE_BY_HAND));
-        }
         if matches!(finding, Finding::Wait(_)) {
             directory::set_seen_running(self.config, survey.seen_running)?;
         }
-        Ok(finding)
+        match finding {
+            Finding::Restore(point) if !self.options.restores => {
+                Ok(Finding::Wait(backups_exist(point.revision, &restore_on_members(&survey.argument()))))
+            }
+            finding => Ok(finding),
+        }
     }
 
     /// Returns a new [reserved id](super#reserved-ids) for each member, by name, or `None` unless all members were empty at one moment. Two

@@ -379,7 +379,7 @@ async fn wiped_cluster_restores_itself_with_its_users() {
 
     cluster.iter_mut().for_each(wipe);
     cluster.iter_mut().for_each(|member| member.spawn_with(&["--restore=never"]));
-    until_waiting(&cluster[1], "run `quorate restore STORE --latest --rejoin`").await;
+    until_waiting(&cluster[1], &format!("run `quorate restore {} --latest --rejoin", store.display())).await;
 
     // A share that is mounted too late looks like an empty store.
     let hidden = store.with_extension("hidden");
@@ -420,7 +420,7 @@ async fn members_without_auto_join_beside_their_backups_but_do_not_start_empty()
     cluster.iter_mut().for_each(wipe);
     cluster.iter_mut().for_each(Member::spawn);
     for member in cluster.iter() {
-        until_waiting(member, "run `quorate restore STORE --latest --rejoin`").await;
+        until_waiting(member, &format!("run `quorate restore {} --latest --rejoin", store.display())).await;
     }
 
     // The cluster is recreated on purpose.

@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use super::paxos::{Decision, Mandate, NodeInfo};
 use crate::backup::backups_exist;
 use crate::proto::node::RestoreReport;
+use crate::telemetry::status::format::argument;
 
 /// A node's own progress.
 #[derive(Clone, Debug, Default)]
@@ -73,12 +74,14 @@ impl InitialState {
         // The sources may differ if each node uses a local directory as its backup store.
         let sources = || participants.iter().filter_map(|node| Some((node, node.report.source?)));
         let Some((holder, latest)) = sources().max_by_key(|(_, source)| source.index) else { return InitialState::Empty };
+        let by_hand = |store: &str| format!("run `quorate restore {} --latest --node --rejoin`", argument(store, "STORE"));
+        let store = &holder.report.store;
         let holder = &holder.who.name;
-        let by_hand = "run `quorate restore STORE --latest --node --rejoin`";
         if let Some((other, _)) = sources().find(|(_, source)| (source.cluster, source.timeline) != (latest.cluster, latest.timeline)) {
             return InitialState::Wait(format!(
-                "the stores of nodes {holder} and {} have different histories; stop the node with the right one, {by_hand} there, and start it",
-                other.who.name
+                "the stores of nodes {holder} and {} have different histories; stop the node with the right one, {} there, and start it",
+                other.who.name,
+                by_hand(if other.report.store == *store { store } else { "" })
             ));
         }
 
@@ -88,8 +91,9 @@ impl InitialState {
             Some((builder, _)) => InitialState::Restore { builder: builder.who.clone(), revision: latest.revision },
             None => {
                 let remedy = format!(
-                    "stop node {holder}, {by_hand} there, and start it; or set KV_RESTORE=auto on it, if it is eligible (KV_ELIGIBLE) and \
-                     reaches itself at JOIN"
+                    "stop node {holder}, {} there, and start it; or set KV_RESTORE=auto on it, if it is eligible (KV_ELIGIBLE) and \
+                     reaches itself at JOIN",
+                    by_hand(store)
                 );
                 InitialState::Wait(backups_exist(latest.revision, &remedy))
             }

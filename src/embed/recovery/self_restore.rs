@@ -73,11 +73,13 @@ pub(in crate::embed) struct SelfRestore<'a> {
     staged: Option<Candidate>,
     /// The number of this node's failed restores, for its report.
     failures: u32,
+    /// The store, for the report.
+    store: String,
 }
 
 impl<'a> SelfRestore<'a> {
     pub fn new(node: &'a NodeContext, config: &'a EmbedConfig, dir: Arc<NodeDir>) -> SelfRestore<'a> {
-        SelfRestore { node, config, dir, job: Arc::default(), staged: None, failures: 0 }
+        SelfRestore { node, config, dir, job: Arc::default(), staged: None, failures: 0, store: String::new() }
     }
 
     /// Surveys the store, and restores when the bootstrap asks for that. Returns `Ok` only if the store has changed since this node staged
@@ -91,6 +93,7 @@ impl<'a> SelfRestore<'a> {
         let Some(backup) = &config.backup else { return pending().await };
 
         let mut survey = StoreSurvey::new(backup, config.join_urls(), config.auto_restore)?;
+        self.store = survey.argument();
         // `seen_running` is the id of a cluster that the store has shown to be running, or 0. It is kept on disk, so that the node does not
         // take that cluster for lost after a restart.
         survey.seen_running = self.node.record.file().seen_running;
@@ -213,7 +216,9 @@ impl<'a> SelfRestore<'a> {
     fn report(&self, latest: Option<&RestorePoint>, is_building: bool) {
         // A node with `KV_RESTORE=auto` can be chosen as the builder, unless its task from the bootstrap says otherwise.
         let may_build = self.config.auto_restore && *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
-        let report = RestoreReport { source: latest.map(source_of), is_building, may_build, failures: self.failures, doubt: String::new() };
+        let source = latest.map(source_of);
+        let store = self.store.clone();
+        let report = RestoreReport { source, is_building, may_build, failures: self.failures, store, doubt: String::new() };
         let staged = self.staged.as_ref().map(|staged| staged.decision.clone());
         self.node.driver.restore.send_replace(LocalRestore { report: Some(report), staged });
     }

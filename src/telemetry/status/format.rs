@@ -52,7 +52,7 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
 
 /// A name or a URL as an argument of a printed command. The text comes from another machine, so this returns `placeholder` instead if a
 /// shell would interpret the text, or if it would be taken for a flag.
-pub(super) fn argument<'a>(text: &'a str, placeholder: &'a str) -> &'a str {
+pub(crate) fn argument<'a>(text: &'a str, placeholder: &'a str) -> &'a str {
     let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_.:/[]".contains(char));
     if is_plain && !text.is_empty() && !text.starts_with('-') { text } else { placeholder }
 }

@@ -172,7 +172,7 @@ async fn nodes_without_the_setting_wait_beside_their_backups() {
     fleet.wipe(&LISTED);
     fleet.start(&LISTED);
     for node in LISTED {
-        until_waiting(&fleet, node, "quorate restore STORE --latest --node --rejoin").await;
+        until_waiting(&fleet, node, &format!("quorate restore {} --latest --node --rejoin", store.path().display())).await;
     }
 
     // The other remedy needs only one node.
