@@ -86,6 +86,7 @@ mod listen;
 mod lock;
 mod member;
 mod misplaced;
+pub(crate) mod nearby;
 #[cfg(feature = "dns")]
 mod srv;
 mod state;
@@ -196,11 +197,12 @@ impl Server {
     /// host may change its working directory later.
     ///
     /// # Errors
-    /// `Config`; `Locked`, `Format`, `Corrupt` or `DataMissing` for the data directory; `Io` for the disk and the listeners. After an error
-    /// nothing is left running or open.
+    /// `Config`, also if the data directory is empty while a member's data is evidently nearby, as in a subdirectory; `Locked`, `Format`,
+    /// `Corrupt` or `DataMissing` for the data directory; `Io` for the disk and the listeners. After an error nothing is left running or open.
     pub async fn start(mut config: Config) -> Result<Server> {
         // `launch` validates too. Doing it before the paths are resolved lets an error quote them as they were given.
         config.validate()?;
+        nearby::check(&config, &[])?;
         config.resolve_paths();
         Server::start_with(config, None, CancellationToken::new(), Origin::Configured).await
     }

@@ -48,7 +48,6 @@ mod directory;
 mod first_start;
 pub(crate) mod lifecycle;
 mod meeting;
-mod nearby;
 mod peers;
 pub(crate) mod port;
 mod restore;

@@ -14,7 +14,9 @@ use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::recovery::server_dir::ServerDir;
 use crate::storage::dir::{self, DataDir, Identity};
-use crate::storage::replace::{MEMBER, OLD, check_not_interrupted, finish_interrupted, free_names, replace_member, separate_log};
+use crate::storage::replace::{
+    MEMBER, OLD, RECOVERED, RECOVERING, check_not_interrupted, finish_interrupted, free_names, replace_member, separate_log,
+};
 use crate::storage::{files, log_dir, verdict_file};
 use crate::util::shortage::if_usable;
 
@@ -24,12 +26,6 @@ const FIRST_START: &str = "first-start";
 /// The file in `member` with the id of a cluster that was seen writing to the backup store while this member had no data. The member must
 /// not restore that cluster by itself, even after a restart.
 const SEEN_RUNNING: &str = "seen-running";
-
-/// A recovery builds its new member in the subdirectory `RECOVERING`. If the recovery then finds no sign that the lost cluster still runs,
-/// it renames that directory to `RECOVERED`. From then on, every start resumes the installation of that member. A crash can leave the
-/// installation half done, because the state and a log in a separate `--wal-dir` cannot be replaced in one atomic step.
-pub(super) const RECOVERING: &str = "recovering";
-pub(super) const RECOVERED: &str = "recovered";
 
 /// The content of a data directory.
 #[derive(Debug, PartialEq)]

@@ -26,8 +26,8 @@ use super::directory::{self, Content};
 use super::meeting::{self, OldSuccessors, Visitor};
 use super::peers::{Answer, Caller, listed};
 use super::port::{Phase, Port, describe, membership_of};
-use super::{first_start, nearby, restore, root_password};
-use crate::backup::{Backups, Finding, StoreSurvey};
+use super::{first_start, restore, root_password};
+use crate::backup::{Backups, Finding, StoreReader, StoreSurvey, backups_exist, restore_on_members};
 use crate::config::{ClusterState, Config, Password, StandaloneOptions};
 use crate::error::{Error, Result};
 use crate::member::Member;
@@ -40,7 +40,7 @@ use crate::recovery::arbiter::Arbiter;
 use crate::recovery::lifecycle::{Facts, Obstacle, OldPeer, Peers, Step as DataStep, Subject};
 use crate::recovery::rebuild;
 use crate::runtime::environment::{self, Fault, has_planted_bug};
-use crate::server::{IdScheme, Server, bootstrap_identity, discover, is_blank, is_initial_cluster_running};
+use crate::server::{IdScheme, Server, bootstrap_identity, discover, is_blank, is_initial_cluster_running, nearby};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
 use crate::util::shortage::outlast;
@@ -139,9 +139,12 @@ impl<M: Machine> Lifecycle<'_, M> {
             tracing::warn!("the root password begins or ends with whitespace, which is a part of it");
         }
         self.options.backups().map(|store| StoreSurvey::new(store, Vec::new(), self.options.restores)).transpose()?;
-        nearby::check(self.config, self.options)?;
 
         let stop = self.stop;
+        let Some(waited) = stop.run_until_cancelled(self.await_disks()).await else { return Ok(()) };
+        waited?;
+        nearby::check(self.config, &self.options.ignored_data_dirs)?;
+
         loop {
             // `serve` returns `Ok` after a shutdown too. The loop then ends here, because `stop` is cancelled.
             let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };

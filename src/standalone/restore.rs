@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::directory::{self, RECOVERING};
+use super::directory;
 use crate::backup::{self, Destination, RestorePoint, Takeover};
 use crate::config::{BackupConfig, Config, RestoreOptions};
 use crate::error::Result;
@@ -14,6 +14,7 @@ use crate::recovery::rebuild::Staging;
 use crate::recovery::server_dir::ServerDir;
 use crate::runtime::environment;
 use crate::storage::files;
+use crate::storage::replace::RECOVERING;
 
 /// Completes `options` with this member's name and peer URLs. Unless `options` has an `initial_cluster`, this is the new cluster's sole
 /// member.

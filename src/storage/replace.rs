@@ -49,11 +49,17 @@ pub(crate) const RESTORING: &str = "restoring";
 const CHANGING: &str = "changing-";
 pub(crate) const OLD: &str = "old-";
 
-/// Whether a subdirectory of a data directory is one that a replacement creates.
+/// A recovery builds its new member in the subdirectory `RECOVERING`. If the recovery then finds no sign that the lost cluster still runs,
+/// it renames that directory to `RECOVERED`. From then on, every start resumes the installation of that member. A crash can leave the
+/// installation half done, because the state and a log in a separate `--wal-dir` cannot be replaced in one atomic step.
+pub(crate) const RECOVERING: &str = "recovering";
+pub(crate) const RECOVERED: &str = "recovered";
+
+/// Whether a subdirectory of a data directory is one that a replacement or a recovery creates.
 pub(crate) fn is_work_dir(dir: &Path) -> bool {
     dir.file_name()
         .and_then(|name| name.to_str())
-        .is_some_and(|name| [RESTORING, CHANGING, OLD].iter().any(|start| name.starts_with(start)))
+        .is_some_and(|name| [RESTORING, CHANGING, OLD, RECOVERING, RECOVERED].iter().any(|start| name.starts_with(start)))
 }
 
 /// Calls `write` to fill an empty directory durably, then installs that directory as the member of `data_dir`. Returns the result of

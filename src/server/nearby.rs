@@ -11,24 +11,23 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::directory::{RECOVERED, RECOVERING};
-use super::peers::listed;
-use crate::config::{ClusterState, Config, StandaloneOptions};
+use super::bootstrap::{IdScheme, bootstrap_identity};
+use crate::config::{ClusterState, Config};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
-use crate::recovery::server_dir::ServerDir;
-use crate::server::{IdScheme, bootstrap_identity};
 use crate::storage::dir::identity_in;
 use crate::storage::files::lock_if_used;
 use crate::storage::kind::DirKind;
 use crate::storage::replace::{MEMBER, is_work_dir};
+use crate::storage::verdict_file;
 
+/// `ignored` has the data directories that ignored settings name, each with the setting.
+///
 /// # Errors
 /// `Config`, which names the directory with the data.
-pub(super) fn check(config: &Config, options: &StandaloneOptions) -> Result<()> {
+pub(crate) fn check(config: &Config, ignored: &[(String, PathBuf)]) -> Result<()> {
     let own = config.effective_data_dir();
-    let only_joins = config.initial_cluster_state == ClusterState::Existing && !options.is_auto;
-    if only_joins || DirKind::of(&own) != DirKind::Empty {
+    if config.initial_cluster_state == ClusterState::Existing || DirKind::of(&own) != DirKind::Empty {
         return Ok(());
     }
     let refuse = |found: &Path, why: &str, to_start_empty: &str| {
@@ -39,11 +38,10 @@ pub(super) fn check(config: &Config, options: &StandaloneOptions) -> Result<()> 
         )))
     };
 
-    if let Some((setting, dir)) = options.ignored_data_dirs.iter().find(|(_, dir)| stopped_member(config, dir).is_some()) {
+    if let Some((setting, dir)) = ignored.iter().find(|(_, dir)| stopped_member(config, dir).is_some()) {
         return refuse(dir, &format!("and {setting}, which names it, is ignored"), "remove that setting");
     }
-    let is_foreign = |dir: &PathBuf| !is_work_dir(dir) && !dir.ends_with(RECOVERING) && !dir.ends_with(RECOVERED);
-    if let Some(dir) = entries(&own).filter(is_foreign).find(|dir| stopped_member(config, dir).is_some()) {
+    if let Some(dir) = entries(&own).find(|dir| !is_work_dir(dir) && stopped_member(config, dir).is_some()) {
         return refuse(&dir, "one level below", "move it out of the data directory");
     }
     if config.data_dir.is_none()
@@ -70,18 +68,18 @@ fn stopped_member(config: &Config, dir: &Path) -> Option<u64> {
 
 /// Whether this member has had a directory by default, under another name.
 fn is_former_default(config: &Config, dir: &Path) -> bool {
-    let peers = listed(config);
     let Some(name) = dir.file_name().and_then(|name| name.to_str()?.strip_suffix(".etcd")) else { return false };
     // A directory that is not named after its member was chosen with `data-dir`.
-    let is_chosen = identity_in(&dir.join(MEMBER)).is_ok_and(|identity| identity.is_some_and(|identity| identity.name != name));
-    if is_chosen || peers.iter().any(|peer| peer.name == name) {
+    let identity = identity_in(&dir.join(MEMBER)).ok().flatten();
+    let is_chosen = identity.as_ref().is_some_and(|identity| identity.name != name);
+    if is_chosen || config.initial_members().unwrap_or_default().iter().any(|(listed, _)| listed == name) {
         return false;
     }
     let Some(member_id) = stopped_member(config, dir) else { return false };
 
     // An id that is not derived from the peer URLs was chosen by a restore or by `auto`, which both store the URLs with the verdicts.
     let own_urls = config.advertised_peer_urls(&config.listen_peer_urls);
-    let verdicts = ServerDir { name: String::new(), path: dir.to_owned(), wal_dir: None }.verdicts().ok().flatten().unwrap_or_default();
+    let verdicts = identity.and_then(|identity| verdict_file::read(&dir.join(MEMBER), identity.cluster_id).ok()).unwrap_or_default();
     let mut stored_urls = verdicts.peer_urls.into_iter().chain(verdicts.timeline.into_iter().flat_map(|timeline| timeline.peer_urls));
     bootstrap_identity(config, &own_urls, IdScheme::Sha1).is_ok_and(|own| own.member_id == member_id)
         || stored_urls.any(|stored| own_urls.iter().any(|own| own.to_string() == stored))
