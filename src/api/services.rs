@@ -120,7 +120,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move { api.lease_revoke(call.caller, request).await })
         // Only the leader knows the remaining times of leases. If there is no leader, `leaderless` turns a timeout into `NoLeader`.
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
-            api.time_to_live(&call.caller, request, Some(call.account())).await.map_err(|err| api.leaderless(err))
+            api.time_to_live(&call.caller, request, Some(call.account())).await.map_err(|err| super::without_retry(api.leaderless(err)))
         })
         .unary(
             LEASE,

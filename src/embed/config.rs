@@ -363,7 +363,7 @@ impl EmbedConfig {
     /// Settles [`replace_after`](Self::replace_after) at the start of a node. From then on, `None` means never.
     pub(super) fn resolve_replacement(&mut self, is_supervised: bool) {
         let default = (is_supervised && self.backend == Backend::Embedded).then_some(REPLACE_AFTER);
-        self.promotes_listed = self.replace_after.is_some();
+        self.promotes_listed = self.replace_after.is_some_and(|after| after != NEVER);
         self.replace_after = self.replace_after.or(default).filter(|after| *after != NEVER);
     }
 

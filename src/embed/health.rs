@@ -47,11 +47,14 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::succession::Succession;
 use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::Member;
 use crate::runtime::environment;
 use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
-use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Shortage, Status, StatusSource, unix_ms};
+use crate::telemetry::status::{
+    LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, ServerStatus, Shortage, Status, StatusSource, unix_ms,
+};
 use crate::util::shortage::RecentShortage;
 use crate::util::sync::lock;
 
@@ -394,7 +397,11 @@ impl StatusSource for Report {
                 (Some(Role::Server), _) => NodeRole::Server,
                 _ => NodeRole::Client,
             };
-            let (servers, store) = self.client_status.ask().await;
+            let (mut servers, store) = self.client_status.ask().await;
+            // The node does not probe its own address, but a lost server there counts towards a missing quorum.
+            if !servers.is_empty() && store.as_ref().is_none_or(|store| store.leader == 0) {
+                servers.extend(node.upgrade().and_then(|node| server_at_own_address(&node)));
+            }
             // The write access is unknown until the first probe. Until then, report writes as refused, with the reason for the node's wait.
             let access = metrics.counters.node.write_access().unwrap_or_else(|| {
                 let Availability { reason, since, .. } = self.availability.borrow().clone();
@@ -412,6 +419,13 @@ impl StatusSource for Report {
             Status { at, name: self.name.clone(), role, health, access, servers, store, backups, samples, notes: self.notes() }
         })
     }
+}
+
+/// The server that the cluster lists at the address of a node that runs none.
+fn server_at_own_address(node: &NodeContext) -> Option<ServerStatus> {
+    let listed = node.known()?.servers.into_iter().find(|server| server.client_url == node.me().client_url)?;
+    let member = Member { name: listed.name, client_urls: vec![listed.client_url], ..Member::default() };
+    Some(ServerStatus { member, answer: Err("this node has its address, and runs no server".into()) })
 }
 
 /// Opens the health port, if one is configured, on the current runtime.
