@@ -171,6 +171,8 @@ pub struct Config {
     pub(crate) has_arbiter: bool,
     /// Whether `initial-cluster-state` is `auto`, so that the member joins again by itself once it has no usable data.
     pub(crate) is_auto: bool,
+    /// The highest revision in the backup store, for `force_new_cluster`; 0 if unknown.
+    pub(crate) stored_revision: i64,
     /// Reject membership changes that could lose the quorum. Default: true.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners in the cluster. Default: 1.
@@ -308,6 +310,7 @@ impl Default for Config {
             has_arbiter: false,
             compacts_for_space: false,
             is_auto: false,
+            stored_revision: 0,
             strict_reconfig_check: true,
             max_learners: 1,
             pre_vote: true,

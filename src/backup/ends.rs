@@ -165,6 +165,19 @@ impl StoreReader<BTreeSet<u64>> {
     }
 }
 
+impl StoreReader<i64> {
+    /// Reads the highest revision that the store knows of.
+    pub async fn revision(&mut self, config: &BackupConfig) -> Result<i64> {
+        loop {
+            let polled =
+                self.poll(&Handle::current(), || OpenStore::new(config), |store| Ok(Catalog::read_ends(store)?.revision())).await?;
+            if let Some(revision) = polled {
+                return Ok(revision);
+            }
+        }
+    }
+}
+
 impl StoreReader<Vec<Watermark>> {
     /// [Polls](Self::poll) for each timeline's *watermark*: its last entry and heartbeat, which advance while its cluster runs.
     pub async fn watermarks(&mut self, config: &BackupConfig) -> Result<Option<Vec<Watermark>>> {

@@ -14,7 +14,8 @@
 //!   is lost.
 //! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice. Its
 //!   [timeline] forks, so that its backups can be told apart from those of the old cluster.
-//! - The revision jumps and the history is compacted, as in a restore, because the lost members may have given out later revisions.
+//! - The revision jumps and the history is compacted, as in a restore, because the lost members may have given out later revisions. The
+//!   jump starts from the backup store's highest revision, in case another survivor was forced before.
 //! - Nothing is changed while a majority is still up.
 //! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
 //!   joined since. A start without the flag re-arms it.
@@ -24,7 +25,7 @@
 use futures_util::StreamExt;
 
 use super::bootstrap::members_at_each;
-use crate::config::BUMP_REVISION;
+use crate::config::{BUMP_REVISION, Config};
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::unary::Purpose;
@@ -33,10 +34,12 @@ use crate::proto::internal::fork::Consent;
 use crate::proto::internal::timeline_change::Change;
 use crate::proto::internal::{Command, Fork};
 use crate::raft::log::append_forced;
+use crate::raft::machine::StateMachine;
 use crate::raft::{Membership, timeline};
 use crate::runtime::environment;
 use crate::storage::dir::{DataDir, Forcing, Identity};
 use crate::storage::wal::Wal;
+use crate::util::sync::lock;
 
 /// The id of the old cluster, if an interrupted start has already stored a new id in `identity`.
 pub(super) fn half_left_cluster(progress: Option<Forcing>, identity: &Identity) -> Option<u64> {
@@ -44,20 +47,22 @@ pub(super) fn half_left_cluster(progress: Option<Forcing>, identity: &Identity) 
     (identity.cluster_id != old_cluster).then_some(old_cluster)
 }
 
-/// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`; does nothing if `progress` is
-/// already `Done`. Even without `is_requested`, completes an interrupted change, and re-arms the flag. `progress` and `membership` are the
+/// With the flag, makes this member the sole member of a new cluster, whose id it stores in `dir`; does nothing if `progress` is
+/// already `Done`. Even without the flag, completes an interrupted change, and re-arms the flag. `progress` and `membership` are the
 /// values that were read from the directory.
 ///
 /// # Errors
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
 pub(super) async fn apply(
-    is_requested: bool,
+    config: &Config,
     progress: Option<Forcing>,
     dir: &mut DataDir,
     wal: &Wal,
+    machine: &StateMachine,
     membership: &Membership,
     connector: &ChannelConnector,
 ) -> Result<()> {
+    let is_requested = config.force_new_cluster;
     let identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
     if is_requested && progress == Some(Forcing::Done) {
         tracing::warn!(
@@ -69,11 +74,12 @@ pub(super) async fn apply(
 
     // A member without others has already left, has always been alone, or is starting for the first time.
     if membership.nodes().any(|(id, _)| *id != identity.member_id) {
+        let lag = u64::try_from(config.stored_revision - machine.store().revision()).unwrap_or(0);
         if let Some(old_cluster) = half_left_cluster(progress, &identity) {
-            leave(dir, wal, membership, identity.member_id, old_cluster).await?;
+            leave(dir, wal, membership, identity.member_id, old_cluster, lag).await?;
         } else if is_requested {
-            refuse_if_majority_is_up(&identity, membership, connector).await?;
-            leave(dir, wal, membership, identity.member_id, identity.cluster_id).await?;
+            refuse_if_majority_is_up(&identity, machine, membership, connector).await?;
+            leave(dir, wal, membership, identity.member_id, identity.cluster_id, lag).await?;
         }
     }
 
@@ -81,18 +87,30 @@ pub(super) async fn apply(
     dir.set_forcing(is_requested.then_some(Forcing::Done))
 }
 
-async fn refuse_if_majority_is_up(identity: &Identity, membership: &Membership, connector: &ChannelConnector) -> Result<()> {
+async fn refuse_if_majority_is_up(
+    identity: &Identity,
+    machine: &StateMachine,
+    membership: &Membership,
+    connector: &ChannelConnector,
+) -> Result<()> {
     let voters: Vec<u64> = membership.voter_ids().collect();
     let urls = voters.iter().filter(|id| **id != identity.member_id).filter_map(|id| membership.get_node(id)?.peer_urls.first().cloned());
     let mut answers = members_at_each(urls, connector, Purpose::Evidence);
     let mut up = Vec::new();
     while let Some((url, answer)) = answers.next().await {
-        if answer.is_ok_and(|reply| reply.cluster_id == identity.cluster_id) {
-            up.push(url);
+        let Some(reply) = answer.ok().filter(|reply| reply.cluster_id == identity.cluster_id) else { continue };
+        // Once this member has left, nothing would keep that one from serving.
+        if reply.incarnation != 0 && lock(&machine.members).incarnation(reply.member_id).is_some_and(|known| known != reply.incarnation) {
+            return Err(Error::Config(format!(
+                "force-new-cluster is set, but the member at {url} runs with another data directory than it had: stop that member first, \
+                 and move its directory away"
+            )));
         }
+        up.push(url);
     }
     let votes = up.len() + usize::from(voters.contains(&identity.member_id));
-    if votes * 2 > voters.len() {
+    // The only voter is a majority by itself, but leaves no other behind.
+    if votes * 2 > voters.len() && !up.is_empty() {
         let what = format!(
             "force-new-cluster is set, but the members at {} are up and form a majority together with this one: start without the flag",
             up.join(", ")
@@ -103,8 +121,8 @@ async fn refuse_if_majority_is_up(identity: &Identity, membership: &Membership, 
 }
 
 /// Leaves the cluster `old`. The last step, which appends to the log, is atomic. If the call is interrupted before that step, it can be
-/// repeated.
-async fn leave(dir: &mut DataDir, wal: &Wal, membership: &Membership, member_id: u64, old: u64) -> Result<()> {
+/// repeated. The backup store is `lag` revisions ahead of this member.
+async fn leave(dir: &mut DataDir, wal: &Wal, membership: &Membership, member_id: u64, old: u64, lag: u64) -> Result<()> {
     let own = membership.get_node(&member_id).cloned().ok_or(Error::Removed)?;
 
     // Set the id first: under the old id, the vote that `append_forced` stores would make this member an unelected leader of the old
@@ -117,7 +135,7 @@ async fn leave(dir: &mut DataDir, wal: &Wal, membership: &Membership, member_id:
     // stands for all timelines of the old cluster.
     let (term, index) = wal.log_state().last.map_or((0, 0), |last| (last.term, last.index));
     let fork = Fork { term, index, is_ancestor: true, ..Fork::replacing(old, 0, Consent::LostSuffix) };
-    let bump = Command { op: Some(Op::RevisionBump(BUMP_REVISION)), ..Command::default() };
+    let bump = Command { op: Some(Op::RevisionBump(lag + BUMP_REVISION)), ..Command::default() };
     let commands = vec![timeline::command(Change::ForcedFrom(old), vec![fork]), bump];
     append_forced(wal, member_id, own, commands).await?;
     tracing::warn!(

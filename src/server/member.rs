@@ -161,7 +161,10 @@ impl OpenMember {
             ignore_full_disk(dir.set_name(&config.name))?;
         }
 
-        super::force_new_cluster::apply(config.force_new_cluster, forcing, &mut dir, &wal, &membership, &connector).await?;
+        super::force_new_cluster::apply(config, forcing, &mut dir, &wal, &machine, &membership, &connector).await?;
+        if is_forced && forcing != Some(Forcing::Done) {
+            older_cluster::dismiss(dir.member())?;
+        }
         // A forced start has stored a new cluster id.
         identity.cluster_id = dir.identity().map_or(identity.cluster_id, |stored| stored.cluster_id);
 

@@ -158,7 +158,9 @@ impl<M: Machine> Lifecycle<'_, M> {
                 StartMode::Bootstrap(reserved_ids) => reserved_ids,
             };
             let has_arbiter = profile.is_some();
-            let config = Config { member_ids, divergence, has_arbiter, is_auto: self.options.is_auto, ..self.config.clone() };
+            let Some(stored_revision) = stop.run_until_cancelled(self.stored_revision()).await else { return Ok(()) };
+            let config =
+                Config { member_ids, divergence, has_arbiter, stored_revision, is_auto: self.options.is_auto, ..self.config.clone() };
 
             self.port.enter(Phase::Starting);
             // On its *first start*, a new member holds clients back until it has caught up and the root password is set: see `open`.
@@ -182,6 +184,24 @@ impl<M: Machine> Lifecycle<'_, M> {
     }
 
     // ---- Without a server
+
+    async fn await_disks(&mut self) -> Result<()> {
+        let mut disks = DiskWait::new(&self.config.effective_data_dir(), self.config.wal_dir.as_deref());
+        while let Some(reason) = disks.reason() {
+            self.machine.listen().await?;
+            self.show(&reason);
+            sleep(mounts::POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// The highest revision in the backup store, if `force-new-cluster` has to jump above it, and otherwise 0. The store may be lost too,
+    /// so a failure does not prevent the start.
+    async fn stored_revision(&self) -> i64 {
+        let Some(store) = self.options.backups().filter(|_| self.config.force_new_cluster) else { return 0 };
+        let read = StoreReader::default().revision(store).await;
+        read.inspect_err(|error| tracing::warn!(%error, "failed to read the revisions in the backup store")).unwrap_or(0)
+    }
 
     /// Waits until the server can be started on the directory, and returns how to start it.
     async fn prepare(&mut self, has_password: bool) -> Result<StartMode> {

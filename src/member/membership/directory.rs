@@ -89,11 +89,12 @@ impl ClusterMembership {
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
         });
 
-        let dir::Identity { cluster_id, member_id, .. } = self.ctx.identity;
+        let dir::Identity { cluster_id, member_id, incarnation, .. } = self.ctx.identity;
         let unix_ms = wall_clock_ms();
         Ok(MembersResponse {
             cluster_id,
             member_id,
+            incarnation,
             members: members.collect(),
             newest,
             knows_users: true,
