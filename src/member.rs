@@ -25,6 +25,7 @@
 //! | `node_controls` | runtime settings through which an embedded node controls its member |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
 //! | [`refusals`], [`admission`] | stopping when peers refuse this member; refusing new calls before this member is removed |
+//! | [`older_cluster`] | stopping when peers show that this member has started empty in the place of their cluster |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; ending a leadership; recovering from a rolled-back log |
 //! | [`health`] | collecting the facts that health checks and the status page show |
@@ -73,6 +74,7 @@ use long_reads::LongReads;
 use maintenance::Maintenance;
 use membership::ClusterMembership;
 use node_controls::NodeControls;
+use older_cluster::OlderCluster;
 use peer_store::PeerStore;
 use proposal_queue::ProposalQueue;
 use proposer::Proposer;
@@ -118,6 +120,7 @@ mod maintenance;
 pub(crate) mod membership;
 mod memory;
 mod node_controls;
+pub(crate) mod older_cluster;
 mod peer_monitor;
 mod peer_store;
 mod proposal_queue;
@@ -166,6 +169,7 @@ pub(crate) struct Member {
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub snapshot_server: Arc<SnapshotServer>,
     pub scrubber: Arc<Scrubber>,
+    pub older_cluster: Arc<OlderCluster>,
     peer_store: Option<Arc<PeerStore>>,
     refusals: Refusals,
     repair: Arc<StateRepair>,
@@ -243,6 +247,7 @@ impl Member {
             peer_store,
             snapshot_server: SnapshotServer::new(ctx.clone()),
             refusals: Refusals::new(ctx.clone()),
+            older_cluster: OlderCluster::new(ctx.clone()),
             catch_ups,
             sampler: Arc::default(),
             usage_turn: tokio::sync::Mutex::default(),
@@ -277,6 +282,8 @@ impl Member {
         ctx.spawn(self.maintenance.clone().disarm_alarms());
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
+        ctx.spawn(self.older_cluster.clone().run());
+        ctx.spawn(self.older_cluster.clone().ask_absent_members());
 
         let fitness = self.fitness.clone();
         // All entries that a peer has applied are committed. So from a peer's applied index, `fitness` learns how far this member is

@@ -53,7 +53,7 @@
 //!   only has backups in the store.
 //! - *No needless stop:* a cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor
 //!   that has writes. Only a cluster that has started empty may stop sooner, so that it does not serve in place of the real data: see
-//!   [`rule`], and the embedded state `older-cluster`.
+//!   [`rule`], and the state `older-cluster`.
 //! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.
 //! - *No wrong answer:* once a peer or the backup store shows a server the other or older data of its deployment, that server answers no
 //!   linearizable read and renews no lease from its own.

@@ -20,7 +20,7 @@
 //!   2. Open and lock the directory, and check that it is not [another member's](misplaced).
 //!   3. Open the log and the state. A damaged state is fetched from another member: see [`damaged_state`].
 //!   4. Start Raft and the peer listeners.
-//!   5. Check that the state matches that of the other members.
+//!   5. Listen for an [older cluster](crate::member::older_cluster), and check that the state matches that of the other members.
 //!   6. Start the client listeners.
 //! - Stop:
 //!   1. Hand over leadership.
@@ -451,7 +451,7 @@ async fn run(
     let opened = opened?;
 
     let stop = CancellationToken::new();
-    let listeners = match opened.listen(&config, node.as_ref(), standalone.as_ref(), origin, &stop).await {
+    let listeners = match opened.listen(&config, node.as_ref(), standalone.as_ref(), origin, cancel, &stop).await {
         Ok(listeners) => listeners,
         Err(err) => {
             let _ = opened.close().await;

@@ -95,7 +95,7 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
     let log = LogLimiter::default();
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
         let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
-            .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)))
+            .and_then(|()| check_headers(&called, path, headers))
             .and_then(|()| check_release(&called, headers));
         // `log.admit` returns `None` to suppress the log line, and otherwise the number of lines suppressed since the last one.
         if let Err(status) = &checked
@@ -124,6 +124,17 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
         Some(handler) => add_bootstrap(router, handler),
         None => router,
     }
+}
+
+/// Checks the ids of a unary call.
+fn check_headers(member: &Member, path: &str, headers: &HeaderMap) -> Result<(), Status> {
+    let checked = admission::check_headers(&member.identity, path, headers, &lock(&member.machine.members));
+    if checked.is_err()
+        && let Ok(Some(hello)) = unary::from_headers(headers)
+    {
+        member.older_cluster.note_refused(&hello);
+    }
+    checked
 }
 
 /// Refuses a unary call from a member whose link has found its release too old.
@@ -170,6 +181,9 @@ impl Handler for StreamHandler {
     fn admit(&self, hello: &Hello) -> Result<(), Status> {
         let member = self.member()?;
         let checked = admission::check(&member.identity, hello, &lock(&member.machine.members));
+        if checked.is_err() {
+            member.older_cluster.note_refused(hello);
+        }
         if let Err(status) = &checked
             && let Some(unreported) = self.refusing.admit()
         {
@@ -189,8 +203,12 @@ impl Handler for StreamHandler {
         })
     }
 
-    fn incarnation(&self, id: u64) -> Option<u64> {
-        lock(&self.member.upgrade()?.machine.members).incarnation(id)
+    fn complete(&self, hello: &mut Hello) {
+        let Some(member) = self.member.upgrade() else { return };
+        hello.has_leader = member.leadership.has_leader();
+        let members = lock(&member.machine.members);
+        hello.to_incarnation = members.incarnation(hello.to).unwrap_or(0);
+        hello.first_cluster = members.timeline().first_cluster(hello.cluster).unwrap_or(0);
     }
 
     fn serve(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
@@ -238,7 +256,7 @@ fn dispatch(member: Arc<Member>, method: Method, request: Bytes) -> BoxFuture<'s
 #[cfg(feature = "simulation")]
 pub(crate) async fn serve(member: &Arc<Member>, call: crate::net::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
     let crate::net::channel::transport::SimulatedCall { path, headers, message } = call;
-    admission::check_headers(&member.identity, &path, &headers, &lock(&member.machine.members))?;
+    check_headers(member, &path, &headers)?;
     record_call(member, &headers);
     dispatch(member.clone(), Method::from_path(&path).ok_or_else(|| Status::unimplemented(path))?, message).await
 }

@@ -65,6 +65,13 @@ pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// lags further gains nothing from it, and if its disk has stalled, Raft would pile up a response to each such call.
 const REPORTED_AHEAD_MAX: u64 = 256;
 
+/// Whether a member of an older cluster suspends this one, or has done so and fallen silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    Suspended,
+    Seen,
+}
+
 /// The part of the configuration that concerns users.
 #[derive(Clone, Debug)]
 pub(crate) struct UserOptions {
@@ -391,7 +398,8 @@ impl MemberContext {
     }
 
     /// Refuses a read of the local state on a member that has joined its cluster, and has never caught up. Such a member lacks even old
-    /// keys. It has them once it has applied the entry in which it publishes itself, or has passed a read barrier.
+    /// keys. It has them once it has applied the entry in which it publishes itself, or has passed a read barrier. An initial member
+    /// that waits for all others may lack the data too, until it has applied an entry of the first leader.
     pub fn check_has_data(&self) -> Result<()> {
         if !self.has_data.load(Ordering::Relaxed) {
             if !self.leadership.is_sole_voter() && lock(&self.machine.members).attributes(self.id()).is_none() {

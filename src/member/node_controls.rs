@@ -87,6 +87,10 @@ impl NodeControls {
         self.update_suspension();
     }
 
+    pub fn older_cluster(&self) -> Option<String> {
+        lock(&self.older_cluster).clone()
+    }
+
     /// Reports that the cluster has diverged from another. It is suspended if the divergence has `stops_writes` set.
     pub fn set_divergence(&self, divergence: Option<Divergence>) {
         *lock(&self.divergence) = divergence;
@@ -117,7 +121,7 @@ impl NodeControls {
 
     /// Whether the cluster has stopped its writes because it has diverged from another cluster. It then writes no backups either.
     pub fn is_fenced(&self) -> bool {
-        lock(&self.divergence).as_ref().is_some_and(|divergence| divergence.stops_writes)
+        self.is_suspended.load(Ordering::Acquire) && lock(&self.divergence).as_ref().is_some_and(|divergence| divergence.stops_writes)
     }
 
     /// Asks the member's [arbiter](crate::recovery::arbiter), if it has one, to look for a successor in the backup store.

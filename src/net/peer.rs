@@ -16,6 +16,7 @@
 //! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
 //! | [`link`], `link/dial`, `link/ping` | the streams to one member; the task that dials them; the pings of a link without streams |
 //! | [`handshake`], [`address`] | opening a stream; a member's URLs |
+//! | `beacon` | showing that a member keeps dialing a port on loopback |
 //! | `round_trips` | a connection's latest round-trip times |
 //! | [`unary`] | one gRPC call per message, where a proxy passes no streams |
 //! | [`release`], `link/release` | the refusal of a peer whose release is too old |
@@ -48,11 +49,13 @@ use crate::storage::dir::Identity;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections, Counters};
 use crate::util::sync::lock;
 
+pub(crate) use beacon::may_be_dialed;
 pub(crate) use handshake::{UPGRADE_PATH, UPGRADE_PROTOCOL};
 pub(crate) use link::{Link, Route};
 pub(crate) use method::{Method, Request};
 
 mod address;
+mod beacon;
 pub(crate) mod frame;
 mod handshake;
 mod link;
@@ -100,8 +103,8 @@ pub(crate) trait Handler: Send + Sync + 'static {
     /// Checks that the certificate of a new stream is valid for its sender.
     fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status>;
 
-    /// The *incarnation* that another member has published: a number that identifies that member's data directory.
-    fn incarnation(&self, id: u64) -> Option<u64>;
+    /// Adds the facts to this member's hello that change while it runs, such as the incarnation that it expects of the receiver.
+    fn complete(&self, hello: &mut Hello);
 
     /// Serves a call. The futures for one stream are first polled in the order in which the calls arrived.
     fn serve(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>>;
@@ -142,19 +145,21 @@ struct Local {
 impl Local {
     fn hello(&self, to: u64, lane: Lane) -> Hello {
         let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
-        // 0 means that the other member's incarnation is unknown.
-        let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
-        Hello {
+        let mut hello = Hello {
             cluster,
             from,
             to,
             from_incarnation,
-            to_incarnation,
             session: self.session,
             lane: lane.into(),
             pings_when_idle: true,
             protocol: release::PROTOCOL,
+            ..Hello::default()
+        };
+        if let Some(handler) = self.handler.get() {
+            handler.complete(&mut hello);
         }
+        hello
     }
 
     fn handler(&self) -> Result<&dyn Handler, Status> {
@@ -251,6 +256,11 @@ impl Transport {
     /// The instant from which pings are timed. Other timers that start from this instant share their wake-ups with the pings.
     pub fn epoch(&self) -> Instant {
         self.local.epoch
+    }
+
+    /// The time in which a peer with the same settings dials a port that has just opened. Its previous dial may have to time out first.
+    pub fn redial_time(&self) -> Duration {
+        self.local.connector.tcp_timeout + 2 * self.local.ping_interval
     }
 
     /// The link to a member, if there is one.

@@ -1,7 +1,7 @@
 //! A member's client and peer listeners, and the services behind them.
 //!
-//! At the start, the member binds all sockets, serves its peers, checks for corruption if so configured, and then serves clients and
-//! monitoring. At shutdown, it drains the clients before the peers.
+//! At the start, the member binds all sockets, serves its peers, [checks its data](OpenMember::check_data) against theirs, and then
+//! serves clients and monitoring. At shutdown, it drains the clients before the peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,8 +22,9 @@ use crate::api::services::router;
 use crate::api::{self, Api, App, CallerKind, ConnectionThreads, Limits, Listener, ServeOptions, Serving};
 use crate::client::QueueCalls;
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::member::Member;
+use crate::net::peer::may_be_dialed;
 use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::LocalHealth;
@@ -95,7 +96,7 @@ struct ClientApps {
 }
 
 impl OpenMember {
-    /// Opens the listeners and begins to serve. Peers are served first, and clients only after the check for corruption.
+    /// Opens the listeners and begins to serve. Peers are served first, and clients only after the checks, which `cancel` ends.
     ///
     /// `node` is set for the server of an embedded node, and `standalone` for a standalone member of the binary. At most one is set.
     /// `origin` says where the member's identity comes from; here it only identifies a member of the test server.
@@ -105,6 +106,7 @@ impl OpenMember {
         node: Option<&NodeHooks>,
         standalone: Option<&StandaloneHooks>,
         origin: &Origin,
+        cancel: &CancellationToken,
         stop: &CancellationToken,
     ) -> Result<Listeners> {
         let threads = Arc::new(ConnectionThreads::start(&config.name, config.threads())?);
@@ -131,10 +133,7 @@ impl OpenMember {
         let peer = self.peer_app(config, node, standalone, &limits);
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, limits.peer.clone(), peer.clone())).collect();
 
-        // Check before serving any client: this member's state may be corrupt.
-        if config.initial_corrupt_check
-            && let Err(err) = self.member.corruption.check_initially().await
-        {
+        if let Err(err) = self.check_data(config, cancel).await {
             self.member.transport().stop().await;
             join_few(serving_peers.iter().map(|serving| serving.stop(DRAIN))).await;
             metrics.set_source(None);
@@ -179,6 +178,16 @@ impl OpenMember {
             #[cfg(feature = "testing")]
             client_port,
         })
+    }
+
+    /// Checks that this member has neither started empty beside its cluster, nor has a corrupt state.
+    async fn check_data(&self, config: &Config, cancel: &CancellationToken) -> Result<()> {
+        let older = &self.member.older_cluster;
+        if older.may_have_lost_its_cluster() && config.listen_peer_urls.iter().any(may_be_dialed) {
+            tracing::info!("listening for members that know this one with earlier data");
+            cancel.run_until_cancelled(older.listen()).await.unwrap_or(Err(Error::Stopped))?;
+        }
+        if config.initial_corrupt_check { self.member.corruption.check_initially().await } else { Ok(()) }
     }
 
     /// Binds all configured URLs. An error names the setting of its URL.

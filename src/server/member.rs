@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 use crate::etcd_data::{EtcdDirectory, remove_stray_database};
 use crate::member::background::BackgroundWriter;
 use crate::member::membership::outdated::OtherVotersAt;
-use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
+use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions, older_cluster};
 use crate::net::channel::{ChannelConnector, SocketFilter};
 use crate::net::peer::Transport;
 use crate::net::tls::Tls;
@@ -37,7 +37,7 @@ use crate::raft::members::can_be_stored;
 use crate::raft::network::Network;
 use crate::raft::{Membership, Raft};
 use crate::state::auth::TokenProvider;
-use crate::storage::dir::{DataDir, Identity, lost_entries};
+use crate::storage::dir::{DataDir, Forcing, Identity, lost_entries};
 use crate::storage::files::when_unlocked_unless;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::replace::{check_not_interrupted, finish_interrupted};
@@ -152,7 +152,11 @@ impl OpenMember {
         let is_forced = config.force_new_cluster || super::force_new_cluster::half_left_cluster(forcing, &identity).is_some();
         // Refuse the directory of another member or another cluster. A blank member (see `is_blank`) has nothing to protect.
         if matches!(origin, Origin::Configured) && !is_forced && !is_blank(&identity, &wal, &machine) {
-            super::misplaced::check(config, &identity, &membership, &connector).await?;
+            let first_cluster = {
+                let members = lock(&machine.members);
+                members.timeline().first_cluster(identity.cluster_id).filter(|_| members.incarnations().len() > 1)
+            };
+            super::misplaced::check(config, &identity, first_cluster, &membership, &connector).await?;
         }
         if matches!(origin, Origin::Configured) && identity.name != config.name {
             tracing::info!(old = identity.name, new = config.name, "renaming the member");
@@ -293,6 +297,8 @@ impl OpenMember {
 
         // Set only if the log has lost entries: the term and index of an entry that this member has acknowledged, but no longer holds.
         let lost_entries = member_dir.as_deref().map(lost_entries).transpose()?.flatten();
+        let older_cluster = member_dir.as_deref().map(older_cluster::read_mark).transpose()?.flatten();
+        let own_urls = config.advertised_peer_urls(&config.listen_peer_urls);
         let compacted_at = Arc::new(AtomicU64::new(0));
         let health = watch::Sender::new(Health::Running);
         let durable = watch::Sender::new(0);

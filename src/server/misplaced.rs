@@ -39,9 +39,18 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that the data directory belongs to the configured member and cluster. `membership` is the latest membership in the directory.
 ///
+/// `first_cluster` is set if the directory's cluster descends from another, and has run with several members. Peers of that first cluster
+/// have probably lost their disks, so this member starts, and shows them its [older data](crate::member::older_cluster).
+///
 /// # Errors
 /// `Config`, with the ids of both sides.
-pub(super) async fn check(config: &Config, identity: &Identity, membership: &Membership, connector: &ChannelConnector) -> Result<()> {
+pub(super) async fn check(
+    config: &Config,
+    identity: &Identity,
+    first_cluster: Option<u64>,
+    membership: &Membership,
+    connector: &ChannelConnector,
+) -> Result<()> {
     let Identity { cluster_id, member_id, name, .. } = identity;
     // A membership that lacks this member has no URLs to compare the flags with.
     let Some(stored) = membership.get_node(member_id) else { return Ok(()) };
@@ -91,7 +100,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     while let Some(answer) = answers.next().await {
         match answer {
             // The common case: a member of the directory's cluster has responded, so there is no need to wait for the others.
-            Some((reply, _)) if reply.cluster_id == *cluster_id => return Ok(()),
+            Some((reply, _)) if reply.cluster_id == *cluster_id || Some(reply.cluster_id) == first_cluster => return Ok(()),
             answer => foreign.extend(answer),
         }
     }

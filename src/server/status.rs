@@ -162,7 +162,8 @@ fn standalone_notes(member: &Member) -> NodeNotes {
     let refusal = transport.linked_ids().into_iter().find_map(|id| transport.get(id)?.recent_refusal());
     let too_old = refusal.map(|refusal| NodeWarning::ReleaseTooOld(refusal.to_string()));
 
-    let warnings = [diverged, set_aside, outdated, too_old, member.controls().login_warning(), shortage.map(NodeWarning::NotRedundant)];
+    let login = member.controls().login_warning();
+    let warnings = [diverged, older, set_aside, outdated, too_old, login, shortage.map(NodeWarning::NotRedundant)];
     let is_auto = member.controls().listed_members() > 0;
     let certificates = member.counters().node.expiries().into_iter().map(|expiry| expiry.warning(environment::now()));
     NodeNotes { warnings: warnings.into_iter().chain(certificates).flatten().collect(), is_auto, ..NodeNotes::default() }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::decision::{self, RECOVER, Step};
@@ -32,6 +32,7 @@ use crate::config::{ClusterState, Config, Password, StandaloneOptions};
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::net::channel::ChannelConnector;
+use crate::net::peer::may_be_dialed;
 use crate::proto::recovery::ServerProfile;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
@@ -48,6 +49,9 @@ use crate::util::shortage::outlast;
 /// The delay between the surveys of a member that waits, and of a running member.
 const WAITING_POLL: Duration = Duration::from_millis(300);
 const RUNNING_POLL: Duration = Duration::from_secs(2);
+
+/// The time in which a running member calls a peer that it has lost: one poll, and a dial that times out.
+const LISTEN_TIME: Duration = Duration::from_secs(4);
 
 /// The delay between polls of the backup store, and after a failed restore.
 const STORE_POLL: Duration = Duration::from_secs(2);
@@ -436,6 +440,13 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
+        if let Some(url) = self.witness().await {
+            return Ok(Attempt::wait(format!(
+                "the member at {url} has a cluster's data, and knows this member's address. To join that cluster, add its members to \
+                 --initial-cluster, and restart. To start empty, stop them, or set another --initial-cluster-token"
+            )));
+        }
+
         // The state to restore; `None` if the cluster starts empty.
         let point = match self.survey_store(store).await? {
             Finding::Empty => None,
@@ -464,6 +475,15 @@ impl<M: Machine> Lifecycle<'_, M> {
         let identity = bootstrap_identity(&config, &[], IdScheme::Sha1)?;
         directory::create(&config, Identity { incarnation: environment::random().max(1), ..identity })?;
         Ok(Attempt::Admitted(StartMode::Bootstrap(config.member_ids)))
+    }
+
+    /// Listens for a member of a cluster that has grown around this one. Needed only if this member lists no other that it could ask.
+    async fn witness(&self) -> Option<String> {
+        if !self.others().is_empty() || !self.config.listen_peer_urls.iter().any(may_be_dialed) {
+            return None;
+        }
+        sleep_until(self.port.created + LISTEN_TIME).await;
+        self.port.witness(2 * LISTEN_TIME)
     }
 
     /// Reads the backup store, if there is one, before a cluster is created. `survey` keeps the observations between the calls.

@@ -79,6 +79,7 @@ pub(crate) struct Port {
     settings: u64,
     /// Whether `initial-cluster-state` is `auto`. Only then does the member take part in [recovery](crate::recovery).
     is_auto: bool,
+    pub(super) created: Instant,
     shared: Mutex<Shared>,
     /// Lists the data from which this member could rebuild the cluster, and carries out an order to do so.
     pub(super) rebuilder: Rebuilder,
@@ -95,6 +96,8 @@ struct Shared {
     arbiter: Option<(Identity, Arc<Arbiter>)>,
     /// The profile of a removed member: only its cluster, and that cluster's predecessors.
     former: Option<ServerProfile>,
+    /// The peer URL of the last member with data that has called this process while it was empty, and the time of that call.
+    witness: Option<(String, Instant)>,
 }
 
 impl Port {
@@ -119,6 +122,7 @@ impl Port {
             store: StoreSettings { store: options.backups().cloned(), restores: options.restores },
             settings,
             is_auto: options.is_auto,
+            created: Instant::now(),
             shared: Mutex::default(),
             rebuilder,
         })
@@ -207,6 +211,11 @@ impl Port {
         lock(&self.shared).reason.clone()
     }
 
+    /// The peer URL of a member with data and the same token that has called this empty process within `period`.
+    pub(super) fn witness(&self, period: Duration) -> Option<String> {
+        lock(&self.shared).witness.clone().filter(|(_, at)| at.elapsed() < period).map(|(url, _)| url)
+    }
+
     /// Returns whether the reason has changed.
     pub(super) fn set_reason(&self, reason: &str) -> bool {
         lock(&self.shared).reason.replace(reason.into()).as_deref() != Some(reason)
@@ -236,6 +245,10 @@ impl Port {
         // The profile of a member that sends no digest of its token would be misread.
         if profile.is_some() && token_digest == 0 {
             return Err(TooOld::unnamed("the caller").into());
+        }
+
+        if profile.is_some() && token_digest == self.token_digest && self.empty().is_some() {
+            lock(&self.shared).witness = Some((caller_urls.first().cloned().unwrap_or_default(), Instant::now()));
         }
 
         let arbiter = self.arbiter();

@@ -12,6 +12,7 @@
 //!     backup-store            the backup directory in which the member has seen its continuous backup
 //!     peers                   the last known addresses of the other members
 //!     lost-entries            the term and index of an entry that the member acknowledged and then lost; restricts its votes
+//!     older-cluster           a peer knows this member with earlier data; see `member::older_cluster`
 //!     retained-since          a revision and its time, for periodic compaction
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
 //!       not-for-etcd.wal      an empty file that makes etcd exit instead of deleting the log

@@ -11,7 +11,8 @@
 //! that lacks acknowledged writes. Each data directory therefore has a random id, its [incarnation](crate::storage::dir), which its member
 //! publishes in a log entry. A caller sends its incarnation, and is refused if that differs from the published one. The caller also sends
 //! the incarnation that it expects of the callee, so that a member that lost its data refuses calls itself. An older copy of the same
-//! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
+//! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops. A member
+//! that has bootstrapped its cluster again is stopped by `member::older_cluster`.
 //!
 //! A loss goes unnoticed by this check until the other members have applied the entry that publishes the incarnation. That window is short,
 //! because a member proposes the entry as soon as it has caught up. But the member may already vote in it: a new voter skips the learner

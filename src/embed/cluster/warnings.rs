@@ -101,7 +101,7 @@ fn claimant_warning(node: &NodeContext) -> Option<String> {
         return None;
     }
     let older = from_id(node.record.claimants().first()?)?;
-    Some(format!("a server of the older cluster {older:032x} had the same JOIN list, and stops the writes again if it returns"))
+    Some(format!("a node of the older cluster {older:032x} had the same JOIN list, and stops the writes again if it returns"))
 }
 
 /// The clients that a server has heard of. A silent client whose address another node has taken is left out.

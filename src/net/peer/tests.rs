@@ -32,9 +32,7 @@ impl Handler for Member {
         Ok(())
     }
 
-    fn incarnation(&self, _: u64) -> Option<u64> {
-        None
-    }
+    fn complete(&self, _: &mut Hello) {}
 
     fn serve(&self, _: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
         Box::pin(async move {

@@ -31,6 +31,10 @@ pub(crate) const TO: &str = "quorate-to";
 pub(crate) const FROM_INCARNATION: &str = "quorate-from-incarnation";
 pub(crate) const TO_INCARNATION: &str = "quorate-to-incarnation";
 
+/// The headers with the fields `has_leader` and `first_cluster` of a [`Hello`], unless they are 0.
+const HAS_LEADER: &str = "quorate-has-leader";
+const FIRST_CLUSTER: &str = "quorate-first-cluster";
+
 /// The slowest link speed to allow for. A unary call reports no progress, so its timeout is extended by the time needed to send the request
 /// at this speed.
 const SLOW_BYTES_PER_SECOND: f64 = (64 << 10) as f64;
@@ -39,9 +43,14 @@ const SLOW_BYTES_PER_SECOND: f64 = (64 << 10) as f64;
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn to_headers(hello: &Hello) -> HeaderMap {
-    let incarnations = [(FROM_INCARNATION, hello.from_incarnation), (TO_INCARNATION, hello.to_incarnation)];
+    let optional = [
+        (FROM_INCARNATION, hello.from_incarnation),
+        (TO_INCARNATION, hello.to_incarnation),
+        (HAS_LEADER, hello.has_leader.into()),
+        (FIRST_CLUSTER, hello.first_cluster),
+    ];
     let ids = [(CLUSTER, hello.cluster), (FROM, hello.from), (TO, hello.to)].into_iter();
-    let ids = ids.chain(incarnations.into_iter().filter(|(_, incarnation)| *incarnation != 0));
+    let ids = ids.chain(optional.into_iter().filter(|(_, value)| *value != 0));
     ids.filter_map(|(name, id)| Some((http::HeaderName::from_static(name), format!("{id:016x}").parse().ok()?))).collect()
 }
 
@@ -64,6 +73,8 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Hello>, Status>
         to: required(TO)?,
         from_incarnation: optional(FROM_INCARNATION)?,
         to_incarnation: optional(TO_INCARNATION)?,
+        has_leader: optional(HAS_LEADER)? != 0,
+        first_cluster: optional(FIRST_CLUSTER)?,
         ..Hello::default()
     }))
 }

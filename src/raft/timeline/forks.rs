@@ -206,6 +206,11 @@ impl Timeline {
         merged(&[&parent.chain(others).collect::<Vec<_>>()])
     }
 
+    /// The oldest other cluster that this timeline, of the cluster `cluster_id`, descends from.
+    pub(crate) fn first_cluster(&self, cluster_id: u64) -> Option<u64> {
+        self.known_forks(cluster_id).iter().rfind(|fork| fork.is_ancestor && fork.cluster_id != cluster_id).map(|fork| fork.cluster_id)
+    }
+
     /// Adds `forks` in front of the existing ones, merging those that are from the same timeline.
     pub(crate) fn with_forks(self, forks: &[Fork]) -> Timeline {
         Timeline { forks: merged(&[forks, &self.forks]), ..self }

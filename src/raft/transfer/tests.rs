@@ -51,9 +51,7 @@ impl Handler for AdmitsAll {
         Ok(())
     }
 
-    fn incarnation(&self, _: u64) -> Option<u64> {
-        None
-    }
+    fn complete(&self, _: &mut Hello) {}
 
     fn serve(&self, _: Method, _: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {
         unreachable!("the scripted member makes no calls")

@@ -105,7 +105,7 @@ pub(crate) enum Obstacle<'a> {
     Stopped,
     Quarantined,
     Inconsistent,
-    /// The cluster has diverged from another, and refuses writes for that reason. Holds the reason of the [`Divergence`].
+    /// The cluster refuses writes, because it has diverged from another or has met an older one. Holds the reason.
     Fenced(&'a str),
     /// An alarm is raised. Holds the `AlarmType`, which may be unknown.
     Alarm(i32),
@@ -209,7 +209,7 @@ impl LocalHealth {
             self.is_stopped.then_some(Obstacle::Stopped),
             self.is_quarantined.then_some(Obstacle::Quarantined),
             self.is_inconsistent.then_some(Obstacle::Inconsistent),
-            self.divergence.as_ref().and_then(Divergence::refusal).map(Obstacle::Fenced),
+            self.divergence.as_ref().and_then(Divergence::refusal).or(self.older_cluster.as_deref()).map(Obstacle::Fenced),
         ];
         let alarms = self.alarms.iter().map(|raised| Obstacle::Alarm(raised.alarm));
         let after_alarms = [

@@ -60,7 +60,7 @@ pub(crate) struct TroubledClient {
 pub(crate) enum NodeWarning {
     /// The cluster is read-only, because it has discovered an older cluster.
     OlderCluster(String),
-    /// A server of an older cluster has stopped this cluster's writes before. It is silent now, but stops them again if it returns.
+    /// A node of an older cluster has stopped this cluster's writes before. It is silent now, but stops them again if it returns.
     OlderClusterSeen(String),
     /// The cluster has met another cluster of its deployment, and each has writes that the other lacks.
     Diverged(String),

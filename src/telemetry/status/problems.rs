@@ -133,14 +133,24 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             Problem { server: Some(node.into()), ..critical(id, "This node's restored cluster does not start", detail, action) }
         }
         NodeWarning::OlderCluster(_) => {
-            let action = "To keep this cluster, stop the older one, and run `quorate node resume`. To keep the older one, restart this \
-                          cluster's nodes with their directories moved away (docs/recovery.md).";
+            let action = if role == NodeRole::Member {
+                "If this member's disk is only late, mount it. To keep the older cluster, stop this member, move its directory away, \
+                 and recover from the others. To keep this one, stop the older cluster's members (docs/recovery.md)."
+            } else {
+                "To keep this cluster, stop the older one, and run `quorate node resume`. To keep the older one, restart this cluster's \
+                 nodes with their directories moved away (docs/recovery.md)."
+            };
             critical(id, "This cluster is read-only: there is an older one", detail, action)
         }
         NodeWarning::OlderClusterSeen(_) => {
-            let action = "If this cluster has the right data, run `quorate node resume`. Otherwise stop its nodes, move their \
-                          directories away, start that server, and recover its quorum (docs/recovery.md).";
-            warning(id, "A server of an older cluster was seen", detail, action)
+            let action = if role == NodeRole::Member {
+                "If this cluster has the right data, remove that file. Otherwise stop this member, move its directory away, and recover \
+                 the older cluster (docs/recovery.md)."
+            } else {
+                "If this cluster has the right data, run `quorate node resume`. Otherwise stop its nodes, move their directories away, \
+                 and recover the older cluster (docs/recovery.md)."
+            };
+            warning(id, "A node of an older cluster was seen", detail, action)
         }
         NodeWarning::BackendSwitched(_) => {
             warning(id, "The backend was switched", detail, "Migrate the keys, or switch `KV_BACKEND` back.")
@@ -241,7 +251,7 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
         }
         NodeWarning::ListOutdated(_) => {
             let action = "Put all members into its `--initial-cluster`, and restart it (docs/clusters.md).";
-            warning(id, format!("Member {node} would start an empty cluster after the loss of its disk"), detail, action)
+            warning(id, format!("Member {node} would not find its cluster after the loss of its disk"), detail, action)
         }
         NodeWarning::ServersChanging(_) => {
             let action = "This completes automatically: `quorate node wait` waits for it. If it stalls, order another replacement.";
@@ -442,7 +452,9 @@ impl Status {
                  `quorate backup check STORE` tells what is in the store, or why it cannot be read (docs/recovery.md)."
                     .into()
             } else {
-                "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md).".into()
+                "If the reason says what to do, do that. If the member converts etcd's data, start quorate in the place of etcd on all \
+                 members; the conversion then goes on by itself (docs/migration.md)."
+                    .into()
             };
             let waiting = critical("starting", format!("Member {} is waiting", self.name), format!("Reason: {reason}."), action);
             return Some(Problem { server: Some(self.name.clone()), ..waiting });

@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use super::Link;
 use crate::net::channel::peer::{PeerChannel, SILENCE};
+use crate::net::peer::beacon::Beacon;
 use crate::net::peer::handshake::{self, DialError};
 use crate::net::peer::{Method, unary};
 use crate::proto::peer::MembersRequest;
@@ -46,6 +47,7 @@ impl Link {
         let mut is_outbound_tested = false;
         // The time at which a failure is next logged; `None` unless dials are failing.
         let mut next_report = None;
+        let mut beacon = None;
         loop {
             changed.mark_unchanged();
             // `is_complete`: every lane has a stream. `is_listed`: the membership lists the remote member. `accepted`: the time at which
@@ -56,6 +58,7 @@ impl Link {
             };
             if is_complete {
                 next_report = None;
+                beacon = None;
             }
             if is_complete && is_listed && !std::mem::replace(&mut is_outbound_tested, true) {
                 self.local.spawn(self.clone().check_outbound());
@@ -75,6 +78,7 @@ impl Link {
 
             let dialed = self.dial().await;
             is_outbound_tested |= dialed.is_ok();
+            beacon = dialed.as_ref().err().and_then(|_| beacon.take().or_else(|| Beacon::hold(&self.url().ok()?)));
             next_report = dialed.as_ref().err().map(|error| self.report_failure(error, next_report));
             due = Instant::now()
                 + match dialed {
