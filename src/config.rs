@@ -157,7 +157,7 @@ pub struct Config {
     pub initial_cluster: String,
     /// The discovery service for a new cluster's members, as an alternative to `initial_cluster`.
     pub discovery: Discovery,
-    /// Whether to bootstrap a cluster or to join one. Ignored once the member has data.
+    /// Whether to bootstrap a cluster or to join one. Ignored once the member has data. Default: [`ClusterState::Unstated`].
     pub initial_cluster_state: ClusterState,
     /// A token that gives clusters with the same members different IDs. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
@@ -303,7 +303,7 @@ impl Default for Config {
             self_signed_cert_validity: 1,
             initial_cluster: String::new(),
             discovery: Discovery::default(),
-            initial_cluster_state: ClusterState::New,
+            initial_cluster_state: ClusterState::Unstated,
             initial_cluster_token: "etcd-cluster".into(),
             member_ids: BTreeMap::new(),
             divergence: None,
@@ -357,7 +357,9 @@ impl Default for Config {
 /// Whether to bootstrap a cluster or to join one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// The members of `initial_cluster` bootstrap a new cluster.
+    /// The members of `initial_cluster` bootstrap a new cluster once all of them are up, because any one might have its data.
+    Unstated,
+    /// The members of `initial_cluster` bootstrap a new cluster once a majority is up, as in etcd.
     New,
     /// The cluster already exists; join it.
     Existing,

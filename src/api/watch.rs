@@ -103,6 +103,7 @@ impl Api {
     /// - a test server injects an error.
     pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> BoxFuture<'static, Error> {
         if path == super::methods::WATCH.path
+            && self.member.identity.joined
             && let Err(error) = self.member.check_has_data()
         {
             return std::future::ready(error).boxed();

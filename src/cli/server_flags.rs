@@ -101,7 +101,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(CLUSTER, "advertise-client-urls", List, "", "Comma-separated client URLs of this member to advertise. Empty: the listen-client-urls.", config.advertise_client_urls = urls),
     set!(CLUSTER, "initial-advertise-peer-urls", List, "", "Comma-separated peer URLs of this member to advertise to the cluster. Empty: those in initial-cluster, or else the listen-peer-urls.", config.initial_advertise_peer_urls = urls),
     set!(CLUSTER, "initial-cluster", Text, "", "Members to bootstrap the cluster with, as name=url,name=url. Empty: only this member.", config.initial_cluster = text),
-    Flag { name: "initial-cluster-state", kind: Text, default: "new", help: "For a member without data: 'new' to bootstrap a cluster, 'existing' to join one that has added it, or 'auto' to join the members in initial-cluster without `etcdctl member add`, and to bootstrap only if none of them has data.", group: CLUSTER, effect: FlagEffect::Set(set_cluster_state) },
+    Flag { name: "initial-cluster-state", kind: Text, default: "", help: "For a member without data: 'new' to bootstrap a cluster once a majority is up, 'existing' to join one that has added it, or 'auto' to join the members in initial-cluster without `etcdctl member add`, and to bootstrap only if none of them has data. Unset: like 'new', but all members must be up.", group: CLUSTER, effect: FlagEffect::Set(set_cluster_state) },
     set!(CLUSTER, "discovery-srv", Text, "", "Domain whose DNS SRV records list the members to bootstrap with: _etcd-server-ssl._tcp and _etcd-server._tcp.", config.discovery.srv = text),
     set!(CLUSTER, "discovery-srv-name", Text, "", "Suffix of those service names, as in _etcd-server-<name>._tcp.", config.discovery.srv_name = text),
     set!(CLUSTER, "discovery-token", Text, "", "Token by which the members of a new cluster find each other at discovery-endpoints.", config.discovery.token = text),
@@ -245,7 +245,7 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
 }
 
 fn set_cluster_state(settings: &mut ServerSettings, value: &str) -> Parsed {
-    let state = one_of(CLUSTER_STATES)(value)?;
+    let state = if value.is_empty() { Some(ClusterState::Unstated) } else { one_of(CLUSTER_STATES)(value)? };
     settings.standalone.is_auto = state.is_none();
     settings.config.initial_cluster_state = state.unwrap_or(ClusterState::New);
     Ok(())

@@ -97,6 +97,12 @@ pub(crate) struct MemberOptions {
     pub pre_vote: bool,
     /// The term and index that the log has to reach before this member stands for election; see [`lost_entries`](super::lost_entries).
     pub lost_entries: Option<(u64, u64)>,
+    /// The trace that an [older cluster](super::older_cluster) has left in the directory.
+    pub older_cluster: Option<Mark>,
+    /// The id of a cluster that 0.1.0 has bootstrapped with this member's flags.
+    pub sha256_cluster_id: Option<u64>,
+    /// Whether the cluster's first election waits for all initial members.
+    pub awaits_all_members: bool,
     pub auto_compaction: Option<AutoCompaction>,
     /// Whether the leader compacts the history when the quota or the memory is getting full.
     pub compacts_for_space: bool,
@@ -218,7 +224,7 @@ impl MemberContext {
         }
 
         Arc::new(MemberContext {
-            has_data: AtomicBool::new(!identity.joined),
+            has_data: AtomicBool::new(!identity.joined && !options.awaits_all_members),
             identity,
             dir: options.member_dir.clone().map(HeldDir::open).map(Arc::new),
             options,
@@ -402,7 +408,11 @@ impl MemberContext {
     /// that waits for all others may lack the data too, until it has applied an entry of the first leader.
     pub fn check_has_data(&self) -> Result<()> {
         if !self.has_data.load(Ordering::Relaxed) {
-            if !self.leadership.is_sole_voter() && lock(&self.machine.members).attributes(self.id()).is_none() {
+            let has_caught_up = match self.identity.joined {
+                true => lock(&self.machine.members).attributes(self.id()).is_some(),
+                false => self.machine.applied_log_id().is_some_and(|id| id.index > 0),
+            };
+            if !self.leadership.is_sole_voter() && !has_caught_up {
                 return Err(Error::Unavailable(Outage::Behind));
             }
             self.note_has_data();

@@ -25,6 +25,8 @@
 //!   [outdated](super::membership::outdated) copy from before the cluster grew. By electing itself it may have reused the real cluster's
 //!   terms, so if it followed the real leader, Raft would take different entries for equal.
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, in case only that candidate can win.
+//! - Unless `initial-cluster-state` is `new`, a member of a new cluster stands only while it is connected to all initial members. One that
+//!   is absent may have the cluster's data, and would then refuse the connection.
 //!
 //! # Invariants
 //! - Timers affect only how soon a leader is elected, not correctness. Reads are confirmed by a quorum, and a new leader extends all leases
@@ -59,6 +61,9 @@ const UNFIT_TIMEOUTS: u32 = 2;
 
 /// The time that better candidates get to elect one of themselves, in election timeouts. It allows for a failed election, and a second one.
 const HEAD_START_TIMEOUTS: u32 = 6;
+
+/// How often a member logs that the first election waits for other members.
+const DELAY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs this member's candidacy and responds to vote requests.
 pub(crate) struct Election {
@@ -122,6 +127,7 @@ impl Election {
         // A random extra wait, drawn anew after each candidacy, so that members rarely stand at the same moment.
         let mut spread = jitter(timeout / 4);
         let mut is_hurried = self.is_hurried.subscribe();
+        let mut logged_at = started;
 
         // In a new single-member cluster, openraft has already started the first election. Count that as this member's vote, so that the
         // loop does not start a second election at once.
@@ -148,6 +154,13 @@ impl Election {
                 }
                 spread = jitter(timeout / 4);
                 continue;
+            }
+
+            if logged_at.elapsed() >= DELAY_LOG_INTERVAL
+                && let Some(reason) = self.first_delay()
+            {
+                tracing::warn!("{reason}");
+                logged_at = Instant::now();
             }
 
             // Wake up at least once per tick (`timeout / IDLE_POLLS`), because the wait may shorten when this member's condition improves,
@@ -187,7 +200,7 @@ impl Election {
         };
         let problem = self.fitness.problem();
         // Some problems, such as a corrupt state, rule out leading altogether. The others only add a penalty below.
-        if !votes || self.ctx.leadership.is_leader() || !problem.may_lead() {
+        if !votes || self.ctx.leadership.is_leader() || !problem.may_lead() || !self.awaited_members().is_empty() {
             return None;
         }
 
@@ -223,6 +236,33 @@ impl Election {
         };
         // `yields_until`, if it is set, can only postpone the result.
         Some(due + penalty).max(yields_until)
+    }
+
+    /// The initial members that the first election still waits for.
+    fn awaited_members(&self) -> Vec<u64> {
+        let ctx = &self.ctx;
+        // Entry 0 is the initial membership, which each member writes itself.
+        if !ctx.options.awaits_all_members || ctx.raft.metrics().borrow_watched().last_log_index != Some(0) {
+            return Vec::new();
+        }
+        let stored = ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let is_connected = |id: u64| id == ctx.id() || ctx.network.transport.get(id).is_some_and(|link| link.is_connected());
+        stored.voter_ids().filter(|id| !is_connected(*id)).collect()
+    }
+
+    /// Why the first election is delayed, although a majority is up.
+    pub fn first_delay(&self) -> Option<String> {
+        let awaited = self.awaited_members();
+        let voters = || self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().count();
+        if awaited.is_empty() || 2 * awaited.len() >= voters() {
+            return None;
+        }
+        let labels: Vec<String> = awaited.into_iter().map(|id| self.ctx.label(id)).collect();
+        Some(format!(
+            "a first start waits for all listed members, because an absent one may have the cluster's data, and there is no connection \
+             to {}. If the cluster is certainly new, restart a member with --initial-cluster-state=new",
+            labels.join(", ")
+        ))
     }
 
     /// Starts an election, if a quorum grants its pre-votes while `is_due` holds.

@@ -27,6 +27,8 @@ impl Member {
             is_quarantined: self.is_quarantined(),
             is_inconsistent: self.machine.is_all_corrupt(),
             divergence: self.controls().divergence(),
+            older_cluster: self.controls().older_cluster(),
+            first_election_delay: self.election.first_delay(),
             unfit: self.fitness.serving_problem(),
             is_short_of_memory: self.ctx.options.budget.memory.pressure.is_recent(),
             low_memory: super::memory::low_memory(&self.ctx),

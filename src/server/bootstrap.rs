@@ -440,7 +440,8 @@ mod tests {
     #[tokio::test]
     async fn initial_member_may_start_after_its_cluster_has_formed() {
         let dir = tempfile::tempdir().unwrap();
-        let [a, b, late] = members(dir.path(), harness::in_process::ports(), 3);
+        let as_new = |config| Config { initial_cluster_state: ClusterState::New, ..config };
+        let [a, b, late] = members(dir.path(), harness::in_process::ports(), 3).map(as_new);
         let mut servers = vec![Server::start(a).await.unwrap(), Server::start(b).await.unwrap()];
         until_writable(&servers[0]).await;
 

@@ -219,12 +219,13 @@ impl<M: Machine> Lifecycle<'_, M> {
         // Finish installing a recovered member, if a crash has interrupted that.
         when_unlocked(|| directory::install_recovered(config)).await?;
 
-        if config.initial_cluster_state == ClusterState::New && self.options.backups().is_some() {
+        let may_bootstrap = config.initial_cluster_state != ClusterState::Existing;
+        if may_bootstrap && self.options.backups().is_some() {
             self.await_first_start().await?;
         }
 
         // A new cluster with a root password must not serve clients until it has enabled authentication.
-        let enables_login = config.initial_cluster_state == ClusterState::New && has_password;
+        let enables_login = may_bootstrap && has_password;
         if enables_login && when_unlocked(|| directory::read(config)).await? == Content::Empty {
             directory::begin_first_start(config)?;
         }

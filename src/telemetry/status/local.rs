@@ -43,6 +43,10 @@ pub(crate) struct LocalHealth {
     pub is_inconsistent: bool,
     /// Set if the cluster has met another cluster of its deployment, and each has writes that the other lacks.
     pub divergence: Option<Divergence>,
+    /// Why an older cluster has suspended this one.
+    pub older_cluster: Option<String>,
+    /// Why a majority of a new cluster elects no leader yet.
+    pub first_election_delay: Option<String>,
     /// The most serious reason why the member cannot serve, even if the cluster is healthy.
     pub unfit: Option<Cause>,
     pub low_memory: Option<LowMemory>,
@@ -113,7 +117,7 @@ pub(crate) enum Obstacle<'a> {
     Shortage(&'a str),
     /// The member cannot serve properly, for a reason of its own; see `LocalHealth::unfit`.
     Unfit(Cause),
-    /// The member has not started yet. Holds the `startup_delay`.
+    /// The member has not started yet. Holds the `startup_delay` or the `first_election_delay`.
     Waiting(&'a str),
     /// Holds the labels of the unreachable voters.
     NoLeader(&'a [String]),
@@ -217,7 +221,7 @@ impl LocalHealth {
             self.unfit.map(Obstacle::Unfit),
             // `unfit` holds only the most serious cause. Add a full disk separately, because it also refuses writes.
             (self.is_disk_full && self.unfit != Some(Cause::DiskFull)).then_some(Obstacle::Unfit(Cause::DiskFull)),
-            self.startup_delay.as_deref().map(Obstacle::Waiting),
+            self.startup_delay.as_deref().or(self.first_election_delay.as_deref()).map(Obstacle::Waiting),
             no_leader,
             self.is_quorum_full.then_some(Obstacle::QuorumFull),
             self.is_shedding.then_some(Obstacle::Shedding),

@@ -460,6 +460,11 @@ impl Status {
             return Some(Problem { server: Some(self.name.clone()), ..waiting });
         }
 
+        if let Some(reason) = &self.health.first_election_delay {
+            let action = "Start the missing members (docs/clusters.md).";
+            return Some(critical("starting", "The new cluster waits for all its members", format!("Reason: {reason}."), action));
+        }
+
         let (up, all) = self.voters();
         if up > all / 2 || all == 0 || self.leader().is_some() {
             return None;

@@ -51,7 +51,7 @@ async fn foreign_data_dir_is_refused_with_both_ids() {
     trio[0].kill();
     for at in [0, 1] {
         std::fs::remove_dir_all(trio[at].data_dir()).unwrap();
-        trio[at].spawn_with(&["--initial-cluster-token=anew"]);
+        trio[at].spawn_with(&["--initial-cluster-token=anew", "--initial-cluster-state=new"]);
     }
     let [anew, _] = ids(&trio[0].url()).await;
     refused(&mut trio, dir_c, [&cluster, &anew]).await;
@@ -67,7 +67,7 @@ async fn standalone_member_warns_that_initial_cluster_is_ignored() {
     trio[0].spawn_with(&[alone.as_str()]);
     let [own, _] = ids(&trio[0].url()).await;
     trio[0].kill();
-    (1..3).for_each(|at| trio[at].spawn());
+    (1..3).for_each(|at| trio[at].spawn_with(&["--initial-cluster-state=new"]));
     let [theirs, _] = ids(&trio[1].url()).await;
     let warnings = |trio: &Cluster| {
         trio[0].log().lines().filter(|line| line.contains(WARNING) && line.contains(&own) && line.contains(&theirs)).count()
