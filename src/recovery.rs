@@ -39,6 +39,7 @@
 //! | [`confirm`] | checks in the backup store that the replaced clusters have stopped |
 //! | [`report`] | the plan, as the operator sees it |
 //! | [`server_dir`] | reads and saves the data of a server that does not run |
+//! | [`covered`] | saves and reports the writes that a mount has covered |
 //!
 //! # Invariants
 //! The simulation checks each invariant under the name given here. The test module `exploration` checks all but the last for every ordering
@@ -67,6 +68,7 @@
 pub(crate) mod arbiter;
 mod assumed;
 pub(crate) mod confirm;
+pub(crate) mod covered;
 pub(crate) mod driver;
 #[cfg(test)]
 mod exploration;

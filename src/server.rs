@@ -192,9 +192,9 @@ impl Server {
     /// Starts a member and returns when it accepts clients. A member with peers does not wait for a leader, because they may start later:
     /// see [`readiness`](Self::readiness).
     ///
-    /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member. A
-    /// data directory of etcd is converted, as soon as a majority of its cluster runs quorate. Relative paths are resolved now, so the
-    /// host may change its working directory later.
+    /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member, once
+    /// any disk that `/etc/fstab` lists for it is mounted. A data directory of etcd is converted, as soon as a majority of its cluster runs
+    /// quorate. Relative paths are resolved now, so the host may change its working directory later.
     ///
     /// # Errors
     /// `Config`, also if the data directory is empty while a member's data is evidently nearby, as in a subdirectory; `Locked`, `Format`,

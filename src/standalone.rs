@@ -40,7 +40,7 @@
 //! - Only an operator's order recovers a lost quorum, or starts a copy of a cluster at other URLs.
 //!
 //! # Caveats
-//! - If the disks of all members are missing at once, nothing but the backup store shows that there was a cluster.
+//! - If the disks of all members are missing at once, nothing but the backup store and `/etc/fstab` shows that there was a cluster.
 
 pub mod admin;
 mod decision;

@@ -10,6 +10,7 @@
 //! | `damage`, `uncached` | recognising and recording damage; reading past the page cache |
 //! | `dir`, `files` | the data directory; durable file operations |
 //! | `kind` | telling whether a directory belongs to a member, to an embedded node or to etcd |
+//! | `mounts` | finding a disk that is not mounted yet |
 //! | `log_dir`, `replace` | locating the log; replacing a directory's member with a restored, converted or exported one |
 //! | `verdict_file` | the stored outcome of meeting another cluster: one joins the other, or the two have diverged |
 //! | `bolt` | etcd's bbolt files |
@@ -67,6 +68,7 @@ pub(crate) mod kind;
 pub(crate) mod log_dir;
 #[cfg_attr(not(test), allow(dead_code, reason = "only tests inject every kind of fault"))]
 pub(crate) mod mem;
+pub(crate) mod mounts;
 pub(crate) mod replace;
 pub(crate) mod sled;
 mod space;

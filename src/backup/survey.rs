@@ -12,7 +12,7 @@
 //! | timelines that have not diverged | restore the latest state |
 //! | a heartbeat or a log that still changes | wait for the operator, even after the changes stop: another deployment uses the store |
 //! | anything that [`choice`] refuses, or a latest state from a copy of the cluster on other machines | wait for the operator |
-//! | no answer | wait |
+//! | no answer, or a file system that is not [mounted](crate::storage::mounts) yet | wait |
 //! | no directory | wait if the caller restores by itself, or the place looks like an unmounted share; otherwise bootstrap |
 //!
 //! # Invariants
@@ -38,6 +38,8 @@ use super::watch::Watch;
 use crate::config::{BackupConfig, BackupLocation, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
+use crate::storage::mounts::missing_disk;
+use crate::telemetry::status::format::argument;
 
 /// An *observation* lasts one quiet time. A waiting survey reads the store at most this often during one, however often it is polled.
 const READS_PER_OBSERVATION: u32 = 9;
@@ -140,8 +142,9 @@ pub(crate) struct StoreSurvey {
     /// The id of a cluster that was seen running while the caller had no data, or 0. The caller persists this value, and sets it again
     /// after a restart.
     pub seen_running: u64,
-    /// The store's directory, if a first start may create it.
-    creatable: Option<PathBuf>,
+    /// `None` for an object store.
+    directory: Option<PathBuf>,
+    restores: bool,
 }
 
 impl StoreSurvey {
@@ -158,7 +161,8 @@ impl StoreSurvey {
             watch: Watch::new(&[]),
             waiting: None,
             seen_running: 0,
-            creatable: (!restores && !BackupLocation::is_object_store(&config.dir)).then(|| open.store.path("")),
+            directory: (!BackupLocation::is_object_store(&config.dir)).then(|| open.store.path("")),
+            restores,
             open,
         })
     }
@@ -176,6 +180,10 @@ impl StoreSurvey {
             return Finding::Wait(reason.clone());
         }
 
+        if let Some(reason) = self.directory.as_deref().and_then(missing_disk) {
+            return Finding::Wait(format!("the backup store is not usable: {reason}"));
+        }
+
         let began = Instant::now();
         // The reader returns `Ok(None)` while the read makes progress but needs more time. Polling again continues the same read.
         let outcome = loop {
@@ -190,7 +198,7 @@ impl StoreSurvey {
 
         match outcome {
             Ok((ends, finding)) => self.observe(ends, finding, began.elapsed()),
-            Err(error) if is_missing(&error) && self.creatable.as_deref().is_some_and(is_new_place) => Finding::Empty,
+            Err(error) if is_missing(&error) && !self.restores && self.directory.as_deref().is_some_and(is_new_place) => Finding::Empty,
             Err(error) => {
                 // Restart the quiet time: while the store was failing, a running cluster may have been unable to write its heartbeat too.
                 self.last = None;

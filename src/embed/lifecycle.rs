@@ -34,12 +34,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::backups::restore;
-use super::bootstrap::driver::{BootstrapProgress, WaitCause};
 use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::{state_file, wire};
@@ -60,6 +59,7 @@ use crate::error::{Error, Missing, Result};
 use crate::net::tls::Tls;
 use crate::proxy::ProxyPorts;
 use crate::storage::files::vanished;
+use crate::storage::mounts::{self, DiskWait};
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
@@ -227,6 +227,8 @@ impl Supervisor<'_> {
             return self.run_with_etcd().await;
         }
 
+        self.await_disks().await?;
+
         let mut backoff = RETRY_BACKOFF;
         let failure = loop {
             match self.run_role().await {
@@ -262,14 +264,37 @@ impl Supervisor<'_> {
         Err(failure)
     }
 
+    /// Waits for a disk that may have the node's data. Only the first role needs this: a node whose disk goes away bootstraps no cluster.
+    async fn await_disks(&mut self) -> Result<()> {
+        let mut disks = DiskWait::new(&self.config.data_dir, self.config.wal_dir.as_deref());
+        while let Some(reason) = disks.reason() {
+            self.outputs.show_wait(reason.clone());
+            if self.health_port.is_none() {
+                self.health_port = health::open(self.configured_ip(), &self.config, &self.outputs.report).await?;
+            }
+            if self.late.run_until_cancelled(sleep(mounts::POLL_INTERVAL)).await.is_none() {
+                return Err(Error::NoCluster(reason));
+            }
+        }
+        // The port is opened again once the node has detected its address.
+        if let Some(port) = self.health_port.take() {
+            port.stop(Duration::ZERO).await;
+        }
+        Ok(())
+    }
+
+    /// The address of the health port while the node has not detected its own.
+    fn configured_ip(&self) -> IpAddr {
+        self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+    }
+
     /// Runs the node as a client of an external etcd, until the host stops it.
     async fn run_with_etcd(&mut self) -> Result<()> {
-        let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         self.outputs.connect(&self.config, &self.security, None)?;
         // A start that is cancelled must not go on waiting for the mirror's lock.
         let Some(opened) = self.control.stop.run_until_cancelled(self.outputs.open_mirror(&self.config)).await else { return Ok(()) };
         opened?;
-        self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
+        self.health_port = health::open(self.configured_ip(), &self.config, &self.outputs.report).await?;
         self.open_endpoint().await?;
         self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
 
@@ -383,10 +408,7 @@ impl Supervisor<'_> {
         }
 
         // A restored cluster may have to wait until its predecessor has stopped, and an outdated server until an old node is upgraded.
-        // `show` puts the reason on the health page.
-        let show = |why: String| {
-            outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(WaitCause::Other, why)).1));
-        };
+        let show = |why: String| outputs.show_wait(why);
         let waits = async {
             old_nodes::await_upgrade(&node, &self.late, show).await?;
             start_check::confirm_successor(&node, &self.late, show).await

@@ -46,7 +46,7 @@ pub(crate) struct NodeControls {
     startup_delay: Mutex<Option<String>>,
     divergence: Mutex<Option<Divergence>>,
     store_check: Mutex<StoreCheck>,
-    writes_set_aside: Mutex<Option<String>>,
+    writes_set_aside: Mutex<Option<NodeWarning>>,
     login_warning: Mutex<Option<NodeWarning>>,
     listed_members: AtomicUsize,
     last_reader: Mutex<Option<oneshot::Sender<LastRead>>>,
@@ -142,13 +142,13 @@ impl NodeControls {
         *lock(&self.store_check) = StoreCheck::Idle;
     }
 
-    /// Sets a warning for the status page about writes that were *set aside*. This directory once held a member of an earlier cluster, and
-    /// that member's data was moved away. The moved data has writes that the current cluster lacks.
-    pub fn set_writes_set_aside(&self, description: Option<String>) {
-        *lock(&self.writes_set_aside) = description;
+    /// Sets a warning for the status page about writes that were *set aside*. This directory once held a member of another cluster, whose
+    /// data was moved away or saved. That data has writes that the current cluster lacks.
+    pub fn set_writes_set_aside(&self, warning: Option<NodeWarning>) {
+        *lock(&self.writes_set_aside) = warning;
     }
 
-    pub fn writes_set_aside(&self) -> Option<String> {
+    pub fn writes_set_aside(&self) -> Option<NodeWarning> {
         lock(&self.writes_set_aside).clone()
     }
 

@@ -40,6 +40,7 @@ use crate::state::auth::TokenProvider;
 use crate::storage::dir::{DataDir, Forcing, Identity, lost_entries};
 use crate::storage::files::when_unlocked_unless;
 use crate::storage::history::{HistoryOptions, LogBarrier};
+use crate::storage::mounts::{self, DiskWait};
 use crate::storage::replace::{check_not_interrupted, finish_interrupted};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::telemetry::metrics::Metrics;
@@ -403,6 +404,14 @@ impl OpenMember {
 /// Opens and locks the data directory. First waits for its disk, finishes an interrupted restore, and converts a directory of etcd.
 async fn open_directory(config: &Config, origin: &Origin, tls: &mut Tls, given_up: &(dyn Fn() -> bool + Sync)) -> Result<DataDir> {
     let path = config.effective_data_dir();
+    let mut disks = DiskWait::new(&path, config.wal_dir.as_deref());
+    while matches!(origin, Origin::Configured) && disks.reason().is_some() {
+        if given_up() {
+            return Err(Error::Stopped);
+        }
+        tokio::time::sleep(mounts::POLL_INTERVAL).await;
+    }
+
     finish_interrupted(&path)?;
     check_not_interrupted(&path)?;
     if matches!(origin, Origin::Configured) && EtcdDirectory::exists(&path) {

@@ -145,7 +145,9 @@ impl StatusSource for MemberStatus {
 fn standalone_notes(member: &Member) -> NodeNotes {
     // `controls` holds facts that are set from outside the member. `NodeWarning` explains each warning.
     let diverged = member.controls().divergence().map(|divergence| NodeWarning::Diverged(divergence.reason));
-    let set_aside = member.controls().writes_set_aside().map(NodeWarning::WritesSetAside);
+    let older = member.controls().older_cluster().map(NodeWarning::OlderCluster);
+    let older = older.or_else(|| member.older_cluster.seen_warning().map(NodeWarning::OlderClusterSeen));
+    let set_aside = member.controls().writes_set_aside();
 
     // Only a member with `initial-cluster-state=auto` records the size of its `initial-cluster`. For others, `listed_members` is 0.
     let voters = member.membership.members().1.values().filter(|listed| listed.votes).count();

@@ -38,12 +38,15 @@ use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Join, Peer, Reserve, Response};
 use crate::recovery::arbiter::Arbiter;
+use crate::recovery::covered::{CoveredWrites, HeldServer};
 use crate::recovery::lifecycle::{Facts, Obstacle, OldPeer, Peers, Step as DataStep, Subject};
 use crate::recovery::rebuild;
 use crate::runtime::environment::{self, Fault, has_planted_bug};
 use crate::server::{IdScheme, Server, bootstrap_identity, discover, is_blank, is_initial_cluster_running, nearby};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
+use crate::storage::mounts::{self, DiskWait};
+use crate::telemetry::status::NodeWarning;
 use crate::util::shortage::outlast;
 
 /// The delay between the surveys of a member that waits, and of a running member.
@@ -237,10 +240,14 @@ impl<M: Machine> Lifecycle<'_, M> {
     async fn await_first_start(&mut self) -> Result<()> {
         let config = self.config;
         let mut survey = None;
+        let mut discovered = None;
         while when_unlocked(|| directory::read(config)).await? == Content::Empty {
             let Finding::Wait(reason) = self.survey_store(&mut survey).await? else { break };
             let connector = self.machine.listen().await?;
-            let discovered = discover(config, &|| false).await?;
+            if discovered.is_none() {
+                // `run` cancels the wait by dropping it.
+                discovered = discover(config, &|| false).await?;
+            }
             if is_initial_cluster_running(discovered.as_ref().unwrap_or(config), &connector).await? {
                 break;
             }
@@ -545,6 +552,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
         self.port.enter(Phase::Running(member.clone()));
 
+        let held = member.dir().and_then(HeldServer::open);
         let mut backups = None;
         let end = tokio::select! {
             biased;
@@ -553,12 +561,14 @@ impl<M: Machine> Lifecycle<'_, M> {
                 // while it serves exits, as in etcd.
                 Err(Error::Removed) if self.options.is_auto && !member.leadership.has_had_leader() => End::Removed,
                 Err(Error::Removed) => End::Failed(Error::Removed),
+                Err(error) if held.as_ref().is_some_and(HeldServer::is_covered) => End::Failed(error),
                 // Any other stop is fatal. Skip `stop_server`, which could hang if the disk is the cause.
                 stopped => return stopped.and(Err(Error::Stopped)),
             },
             () = self.stop.cancelled() => End::Shutdown,
             order = self.port.rebuilder.next_order() => End::Recovery(Box::new(order)),
             end = self.watch(&member, arbiter.as_deref()) => end,
+            never = self.report_missing_writes(&member, arbiter.as_deref()) => never,
             // `open` ends the wait only if it fails.
             Err(error) = self.open(&server, is_first_start, password, &mut backups) => End::Failed(error),
         };
@@ -572,6 +582,9 @@ impl<M: Machine> Lifecycle<'_, M> {
         close_backups(backups.take_if(|_| !ships_last_writes)).await;
         let stopped = self.machine.stop_server(server).await;
         close_backups(backups).await;
+        if let Some(held) = held {
+            held.save_if_covered(&self.config.effective_data_dir(), self.config.wal_dir.as_deref()).await;
+        }
         match stopped {
             Ok(()) | Err(Error::Removed) => {}
             Err(error) => return Err(error),
@@ -628,24 +641,35 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(())
     }
 
+    /// Warns in the member's health of writes that are only in its set-aside data or in a file of covered writes, until an operator has
+    /// acknowledged their loss. Never returns.
+    async fn report_missing_writes(&self, member: &Member, arbiter: Option<&Arbiter>) -> End {
+        let sources = &self.port.rebuilder.sources;
+        let covered = CoveredWrites::default();
+        covered.find(&self.config.effective_data_dir(), self.config.wal_dir.as_deref());
+        if arbiter.is_some() {
+            sources.find_lost_suffixes().await;
+        }
+
+        loop {
+            let suffixes = arbiter.and_then(|arbiter| sources.unacknowledged_suffixes(&arbiter.profile().log_summary?));
+            let covered = covered.describe().map(NodeWarning::WritesCovered);
+            let is_final = arbiter.is_none() && covered.is_none();
+            member.controls().set_writes_set_aside(suffixes.map(NodeWarning::WritesSetAside).or(covered));
+            if is_final {
+                return pending().await;
+            }
+            sleep(RUNNING_POLL).await;
+        }
+    }
+
     /// Waits until the member has lost its place in the cluster. Never returns for a member without `auto`, which has no arbiter.
     async fn watch(&self, member: &Member, arbiter: Option<&Arbiter>) -> End {
         let Some(arbiter) = arbiter else { return pending().await };
-        // A *lost suffix* is the writes that are only in the member's set-aside data. Warn of them in the member's health, until an
-        // operator has acknowledged their loss.
-        let report_lost_suffixes = async {
-            let sources = &self.port.rebuilder.sources;
-            sources.find_lost_suffixes().await;
-            loop {
-                member.controls().set_writes_set_aside(arbiter.profile().log_summary.and_then(|own| sources.unacknowledged_suffixes(&own)));
-                sleep(RUNNING_POLL).await;
-            }
-        };
         tokio::select! {
             biased;
             () = arbiter.until_told_to_leave() => End::Superseded,
             never = arbiter.run() => match never {},
-            never = report_lost_suffixes => never,
             end = self.poll_others(member, arbiter) => end,
         }
     }

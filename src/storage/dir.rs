@@ -22,6 +22,7 @@
 //!     state.damaged-<n>       a damaged state that was set aside for inspection; the server never reads it
 //!     incoming-<id>           a snapshot that is being received from the leader; removed by the next start
 //!   given-up-*.backup         a backup of data that a recovery discarded in favour of another cluster
+//!   covered-*.backup          a backup of data that a mount has covered
 //!   old-<time>/               the data that a restore, a conversion or an export has replaced
 //! ```
 //!

@@ -399,13 +399,25 @@ pub(crate) struct HeldDir {
     /// The directory's id. It is set only if `handle` is `None`, and compared in its place. This check is weaker, because a new directory
     /// may reuse the inode of a deleted one that nobody holds open.
     id: Option<FileId>,
+    /// `path` without links, when the directory was opened.
+    location: PathBuf,
 }
 
 impl HeldDir {
     pub fn open(path: PathBuf) -> HeldDir {
         let handle = File::open(&path).ok();
         let id = if handle.is_none() { FileId::of(&path).ok() } else { None };
-        HeldDir { path, handle, id }
+        HeldDir { location: resolved(&path), path, handle, id }
+    }
+
+    /// A path that leads to this directory in any case, for as long as it is held.
+    pub fn open_path(&self) -> Option<PathBuf> {
+        system::link_to_open(self.handle.as_ref()?)
+    }
+
+    /// Whether a mount hides this directory. One that was moved, deleted or unmounted has another location than before.
+    pub fn is_covered(&self) -> bool {
+        self.checked_path().is_err() && self.open_path().is_some_and(|link| fs::read_link(link).is_ok_and(|found| found == self.location))
     }
 
     /// The path, if it still leads to this directory.

@@ -74,6 +74,17 @@ pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
 }
 
+/// The file systems that are to be mounted, and those that are, both in the format of `fstab`.
+pub(crate) fn mount_tables() -> Option<(String, String)> {
+    let read = |path| fs::read(path).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Some((read("/etc/fstab")?, read("/proc/self/mounts")?))
+}
+
+/// A link to an open file or directory. It leads there even if a mount has covered the file, and its text is the file's own path.
+pub(crate) fn link_to_open(file: &File) -> Option<PathBuf> {
+    Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into())
+}
+
 /// The device and inode of a path. Unlike `stat`, this asks for no timestamps, because reading them makes the file's next write more
 /// expensive: the kernel then gives that write a finer timestamp, and has to update the inode to store it.
 pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {

@@ -27,6 +27,16 @@ pub(crate) fn available_memory() -> u64 {
     ASSUMED_MEMORY_BYTES
 }
 
+/// Unknown, because listing the mounts needs unsafe code.
+pub(crate) fn mount_tables() -> Option<(String, String)> {
+    None
+}
+
+/// Unsupported: no path leads through the entries of `/dev/fd`.
+pub(crate) fn link_to_open(_file: &File) -> Option<std::path::PathBuf> {
+    None
+}
+
 /// There are no cgroups.
 pub(crate) fn memory_ceiling() -> Option<u64> {
     None

@@ -324,6 +324,7 @@ impl NodeContext {
             restore: if self.known().is_none() { self.driver.restore.borrow().report.clone() } else { None },
             slowdown_steps: self.slowdown().steps,
             writes_set_aside: self.writes_set_aside(&profile).unwrap_or_default(),
+            writes_covered: self.writes_covered().unwrap_or_default(),
             profile: Some(profile),
             is_disk_full: self.is_disk_full.load(Ordering::Relaxed),
             is_quorum_full: self.member().is_some_and(|member| member.fitness.is_quorum_full()),
@@ -336,6 +337,11 @@ impl NodeContext {
     pub fn writes_set_aside(&self, profile: &ServerProfile) -> Option<String> {
         let suffixes = self.recovery.rebuilder.sources.unacknowledged_suffixes(profile.log_summary.as_ref()?)?;
         Some(format!("on node {}, {suffixes}", self.me().name))
+    }
+
+    /// Describes the writes that this node has saved because a mount has covered them.
+    pub fn writes_covered(&self) -> Option<String> {
+        Some(format!("on node {}, {}", self.me().name, self.recovery.covered.describe()?))
     }
 
     /// The profile of this node's server. A client relays the profile of one of its servers, preferably a live one with a quorum, because

@@ -18,6 +18,7 @@ use crate::error::Result;
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::recovery::VerdictFile;
 use crate::recovery::arbiter::{Arbiter, StoreSettings};
+use crate::recovery::covered::CoveredWrites;
 use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::server_dir::ServerDir;
 use crate::recovery::sources::Sources;
@@ -33,6 +34,7 @@ pub(in crate::embed) struct RecoveryState {
     /// The node's settings, which say where its data and its backups are.
     pub config: EmbedConfig,
     pub rebuilder: Rebuilder,
+    pub covered: CoveredWrites,
     /// The number of servers that the recovered cluster should have, according to the last order.
     pub ordered_servers: AtomicU32,
     node: NodeId,
@@ -49,6 +51,7 @@ impl RecoveryState {
         RecoveryState {
             config: config.clone(),
             rebuilder: Rebuilder::new(sources),
+            covered: CoveredWrites::default(),
             ordered_servers: AtomicU32::new(0),
             node,
             promise: Mutex::default(),

@@ -14,7 +14,8 @@ use super::roster::Contact;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::bootstrap::wire::from_id;
-use crate::proto::node::Assessment;
+use crate::proto::node::{Assessment, Report};
+use crate::proto::recovery::ServerProfile;
 use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::telemetry::status::{Clients, NodeWarning, TroubledClient, unix_ms};
 
@@ -129,12 +130,16 @@ pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     Clients { known: known.len(), answering: known.iter().filter(|client| client.is_recent()).count(), troubled: troubled.collect() }
 }
 
-/// Describes writes that the cluster lacks, and that a client still has in the data of its former server. Servers show the client's warning
+/// Warns of writes that the cluster lacks, and that this node or a client still has from its former server. Servers show a client's warning
 /// too, because `quorate status` does not ask every client.
-fn set_aside_by_client(node: &NodeContext) -> Option<String> {
-    let mut holders =
-        node.roster.select(|contact| contact.is_recent() && contact.report.member == 0 && !contact.report.writes_set_aside.is_empty());
-    holders.pop().map(|contact| contact.report.writes_set_aside)
+fn missing_writes(node: &NodeContext, profile: &ServerProfile) -> Option<NodeWarning> {
+    let of_client = |field: fn(&Report) -> &String| {
+        let mut holders = node.roster.select(|it| it.is_recent() && it.report.member == 0 && !field(&it.report).is_empty());
+        holders.pop().map(|contact| field(&contact.report).clone())
+    };
+    let set_aside = node.writes_set_aside(profile).or_else(|| of_client(|report| &report.writes_set_aside));
+    let covered = || node.writes_covered().or_else(|| of_client(|report| &report.writes_covered));
+    set_aside.map(NodeWarning::WritesSetAside).or_else(|| covered().map(NodeWarning::WritesCovered))
 }
 
 /// All current warnings of this module. The variants of [`NodeWarning`] describe the conditions.
@@ -144,7 +149,7 @@ pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
     let warnings = [
         profile.divergence().map(|divergence| NodeWarning::Diverged(divergence.reason)),
         node.recovery.abandoned().map(NodeWarning::RestoreAbandoned),
-        node.writes_set_aside(&profile).or_else(|| set_aside_by_client(node)).map(NodeWarning::WritesSetAside),
+        missing_writes(node, &profile),
         claimant_warning(node).map(NodeWarning::OlderClusterSeen),
         node.is_disk_full.load(Ordering::Relaxed).then(|| NodeWarning::DiskFull("it can neither become a server nor save a mirror".into())),
         node.identity.warning().map(NodeWarning::DuplicateNode),

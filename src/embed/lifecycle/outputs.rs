@@ -22,6 +22,7 @@ use super::Started;
 use crate::client::{Client, Epochs, Mirror, MirrorSaver, QueueCalls, RemoteOptions, Router, RuntimeShutdown};
 use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
+use crate::embed::bootstrap::driver::{BootstrapProgress, WaitCause};
 use crate::embed::bootstrap::node_dir::MIRROR;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::cluster::context::NodeContext;
@@ -291,6 +292,11 @@ impl Outputs {
         if started.send(running).is_err() {
             stop.cancel();
         }
+    }
+
+    /// Shows on the health page why the node does not look for its cluster yet.
+    pub fn show_wait(&self, why: String) {
+        self.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(WaitCause::Other, why)).1));
     }
 
     /// Stops using the server, which is about to be closed. Does nothing on an unsupervised node, which keeps reporting that server's

@@ -59,6 +59,7 @@ use crate::embed::security::{KeyUse, Security, check_transport, ignore_stale_tls
 use crate::error::{Error, Result};
 use crate::net::tls::{self, Acceptor};
 use crate::proto::node::Origin as ClusterOrigin;
+use crate::recovery::covered::HeldServer;
 use crate::runtime::environment;
 use crate::server::{NodeHooks, Origin, Server};
 use crate::storage::files::{free_bytes, when_unlocked_unless};
@@ -80,6 +81,7 @@ const UNKNOWN_MEMBER: u64 = u64::MAX;
 pub(super) struct NodeParts {
     pub node: Arc<NodeContext>,
     pub server: Option<Server>,
+    held: Option<HeldServer>,
     /// The peer port, while no server has it.
     bootstrap_port: Option<Serving>,
     acceptor: Option<Acceptor>,
@@ -163,11 +165,23 @@ impl NodeParts {
         // Look for writes that exist only in the data of this node's former servers. Do so before the ports open, so that the node's
         // reports name those writes from the start.
         node.recovery.rebuilder.sources.open().await;
+        node.recovery.covered.find(dir.path(), config.wal_dir.as_deref());
 
         #[cfg(feature = "simulation")]
         simulated::attach(Some(&node));
         let acceptor = security.acceptor.clone();
-        Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, has_joined, saver: thread, dir })
+        Ok(NodeParts {
+            node,
+            server: None,
+            held: None,
+            bootstrap_port: None,
+            acceptor,
+            backups: None,
+            lacks_record,
+            has_joined,
+            saver: thread,
+            dir,
+        })
     }
 
     /// Sets a departure once the directory's path leads to a different directory, and monitors the free disk space until then. The future
@@ -412,6 +426,7 @@ impl NodeParts {
             arbiter.attach(server.member());
         }
         self.node.apply_record();
+        self.held = server.member().dir().and_then(HeldServer::open);
         self.server = Some(server);
     }
 
@@ -423,6 +438,10 @@ impl NodeParts {
             let _ = server.shutdown().await;
             #[cfg(feature = "simulation")]
             simulated::stop_server();
+        }
+        if let Some(held) = self.held.take() {
+            held.save_if_covered(self.dir.path(), config.wal_dir.as_deref()).await;
+            self.node.recovery.covered.find(self.dir.path(), config.wal_dir.as_deref());
         }
         if let Some(arbiter) = self.node.recovery.arbiter() {
             arbiter.detach();
@@ -533,6 +552,9 @@ impl NodeParts {
         }
         self.node.driver.stop().await;
         self.saver.stop().await;
+        if let Some(held) = self.held {
+            held.save_if_covered(self.dir.path(), self.node.recovery.config.wal_dir.as_deref()).await;
+        }
         result
     }
 }

@@ -66,6 +66,8 @@ pub(crate) enum NodeWarning {
     Diverged(String),
     /// This node's directory still holds the last writes of a lost cluster, which that cluster's successor lacks.
     WritesSetAside(String),
+    /// A mount has covered the directory of a cluster with writes, which were saved in a file.
+    WritesCovered(String),
     /// This node has restored a cluster, but does not start it, because the old cluster is still running.
     RestoreAbandoned(String),
     /// The data directory was used with the other `KV_BACKEND`.
@@ -132,6 +134,7 @@ impl NodeWarning {
             SettingMisread(_) | TokenRefused(_) | CertificateExpiring(_) | CertificateExpired(_) | ListOutdated(_) => true,
             // Only the newer side knows.
             ReleaseTooOld(_) => true,
+            WritesCovered(_) => true,
             OlderCluster(_) | OlderClusterSeen(_) | Diverged(_) | StoreOpen(_) | PasswordRefused(_) | MemoryPressure(_) => false,
             MirrorStale(_) | StrandedBackups(_) | BackupStore(_) | DuplicateNode(_) | ClockOffset(_) | JoinUnreachable(_) => false,
             CredentialsExpiring(_) | TlsIncomplete(_) | NotRedundant(_) | ServersChanging(_) => false,
@@ -144,7 +147,7 @@ impl NodeWarning {
             NodeWarning::OlderCluster(text) => ("older-cluster", text),
             NodeWarning::OlderClusterSeen(text) => ("older-cluster-seen", text),
             NodeWarning::Diverged(text) => ("diverged", text),
-            NodeWarning::WritesSetAside(text) => ("writes-set-aside", text),
+            NodeWarning::WritesSetAside(text) | NodeWarning::WritesCovered(text) => ("writes-set-aside", text),
             NodeWarning::RestoreAbandoned(text) => ("restore-abandoned", text),
             NodeWarning::BackendSwitched(text) => ("backend-switched", text),
             NodeWarning::ServerFailed(text) => ("server-failed", text),

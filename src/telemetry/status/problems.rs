@@ -132,6 +132,10 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             );
             Problem { server: Some(node.into()), ..critical(id, "This node's restored cluster does not start", detail, action) }
         }
+        NodeWarning::WritesCovered(_) => {
+            let action = "Check whether they matter, and copy the keys that do. Then move the file away (docs/recovery.md).";
+            warning(id, "A mount has covered writes", detail, action)
+        }
         NodeWarning::OlderCluster(_) => {
             let action = if role == NodeRole::Member {
                 "If this member's disk is only late, mount it. To keep the older cluster, stop this member, move its directory away, \

@@ -40,14 +40,14 @@ impl Mode {
         let of_nodes = [BackendSwitched, MemoryPressure, MirrorFailed, MirrorStale, SettingMisread];
         warnings.extend((!matches!(self, Mode::ExternalEtcd)).then_some(ReleaseTooOld as fn(String) -> NodeWarning));
         match self {
-            Mode::Static => warnings.extend([StoreOpen, PasswordRefused, NotRedundant]),
+            Mode::Static => warnings.extend([StoreOpen, PasswordRefused, NotRedundant, OlderCluster, OlderClusterSeen, WritesCovered]),
             Mode::Auto => warnings.extend([StoreOpen, PasswordRefused, NotRedundant, Diverged, WritesSetAside, ListOutdated]),
             Mode::ExternalEtcd => warnings.extend(of_nodes),
             Mode::Embedded => {
                 warnings.extend(of_nodes);
                 warnings.extend([OlderCluster, OlderClusterSeen, Diverged, WritesSetAside, RestoreAbandoned, ServerFailed, DiskFull]);
                 warnings.extend([DuplicateNode, ClockOffset, JoinUnreachable, TokenRefused, CredentialsExpiring, TlsIncomplete]);
-                warnings.extend([NotRedundant, ServersChanging]);
+                warnings.extend([NotRedundant, ServersChanging, WritesCovered]);
                 warnings.extend([StrandedBackups, BackupStore].into_iter().filter(|_| has_backups));
             }
         }
