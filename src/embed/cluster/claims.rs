@@ -1,10 +1,10 @@
-//! Blocks this cluster's writes while a server of an older cluster without a quorum is heard from. Pure logic, with the time as an
+//! Blocks this cluster's writes while a node of an older cluster without a quorum is heard from. Pure logic, with the time as an
 //! argument.
 //!
-//! A server of an older cluster with the same `JOIN` (the configured list of nodes) may be the last survivor of the real store, or a
-//! machine that was forgotten. This cluster cannot tell which, so it refuses writes only while it keeps hearing from that server. Such a
-//! temporary block is a *claim*; it is unrelated to a successor's claim in a [recovery](crate::recovery). Nodes pass claims on in their
-//! reports, because the server may reach only some of them.
+//! A server of an older cluster with the same `JOIN` (the configured list of nodes) may be the last survivor of the real store, and a
+//! client may be waiting for servers whose disks are late. Either may also be a machine that was forgotten. This cluster cannot tell, so it
+//! refuses writes only while it keeps hearing from that node. Such a temporary block is a *claim*; it is unrelated to a successor's claim
+//! in a [recovery](crate::recovery). Nodes pass claims on in their reports, because the old node may reach only some of them.
 //!
 //! An older cluster with a quorum makes no claim. It is stored in the [cluster record](super::record), and its block does not expire. An
 //! operator ends either kind of block by *dismissing* the older cluster with `quorate node resume`.
@@ -24,7 +24,7 @@ use crate::embed::bootstrap::wire;
 use crate::proto::node::Claim;
 use crate::util::sync::lock;
 
-/// How long a claim outlasts the last message of the older cluster's server.
+/// How long a claim outlasts the last message of the older cluster's node.
 const LIFETIME: Duration = Duration::from_secs(30);
 
 /// The expiry of each claim, by cluster id. While there are [`CLUSTERS_MAX`] claims, those of further clusters are ignored.
@@ -32,7 +32,7 @@ const LIFETIME: Duration = Duration::from_secs(30);
 pub(in crate::embed) struct Claims(Mutex<BTreeMap<u128, Instant>>);
 
 impl Claims {
-    /// Records a message from a server of an older cluster.
+    /// Records a message from a node of an older cluster.
     pub fn renew(&self, now: Instant, cluster: u128) {
         self.extend(now, cluster, LIFETIME);
     }
@@ -77,8 +77,9 @@ impl Claims {
     pub fn read_only_reason(&self, now: Instant, dismissed: &[bytes::Bytes]) -> Option<String> {
         let claim = self.current(now).into_iter().find(|claim| !dismissed.contains(&claim.cluster))?;
         Some(format!(
-            "a server of the older cluster {:032x} has the same JOIN list, and no quorum. If it has the data that counts, stop this \
-             cluster's nodes, and recover from it (docs/recovery.md); otherwise stop that server, or run `quorate node resume`",
+            "a node of the older cluster {:032x} has the same JOIN list, and no quorum. If that cluster has the data that counts, stop \
+             this cluster's nodes, and mount their disks or recover it (docs/recovery.md); otherwise stop that node, or run \
+             `quorate node resume`",
             wire::from_id(&claim.cluster)?
         ))
     }

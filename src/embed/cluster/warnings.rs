@@ -96,7 +96,7 @@ fn tls_warning(node: &NodeContext) -> Option<String> {
 }
 
 /// Describes a *claimant*: an older cluster whose [claim](super::claims) once blocked this cluster's writes, and has expired because its
-/// server is no longer heard from. `None` while this cluster is read-only, for whatever reason.
+/// node is no longer heard from. `None` while this cluster is read-only, for whatever reason.
 fn claimant_warning(node: &NodeContext) -> Option<String> {
     if node.read_only_reason().is_some() {
         return None;

@@ -7,7 +7,7 @@
 //!
 //! A cluster that has started empty may have been created by mistake. So it becomes read-only if it meets an older cluster with the same
 //! `JOIN` list, even though the verdict is `Apart`. If the older cluster has a quorum, writes stay blocked until an operator resumes them.
-//! Without a quorum, the older cluster only has a *claim*, which blocks writes until its servers fall silent.
+//! Without a quorum, the older cluster only has a *claim*, which blocks writes until its servers and clients fall silent.
 //!
 //! A *report* is a node's description of itself. A `member` id of 0 in it means that the sender is a client.
 
@@ -120,12 +120,12 @@ pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, who: &N
     let own = node.report();
     let Some(origin) = &theirs.origin else { return };
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
-    // Only a server proves that the older cluster still has its data.
-    if !is_older || theirs.member == 0 || theirs.join_digest != own.join_digest {
+    if !is_older || theirs.join_digest != own.join_digest {
         return;
     }
 
-    if !theirs.has_quorum() {
+    // A client shows that there was a cluster, but not that it still runs.
+    if theirs.member == 0 || !theirs.has_quorum() {
         // The older cluster gets a claim, which expires unless further messages renew it.
         node.claims.renew(Instant::now(), cluster);
         apply_claims(node).await;
