@@ -330,7 +330,7 @@ impl Cluster {
     pub fn add_founders(&self, members: usize, config: &Config) {
         let all: Vec<usize> = (0..members).collect();
         for member in 0..members {
-            self.add_slot(member, &all, ClusterState::New, config);
+            self.add_slot(member, &all, config.initial_cluster_state, config);
         }
     }
 

@@ -19,7 +19,7 @@ fn cluster(size: usize) -> Cluster {
     builder.flag("--initial-cluster-state=auto").flag("--bcrypt-cost=4").flag("--unsafe-no-fsync").build()
 }
 
-fn list(members: &[Member]) -> String {
+pub fn list(members: &[Member]) -> String {
     let entries: Vec<_> = members.iter().map(|member| format!("{}={}", member.name, member.peer_url())).collect();
     format!("--initial-cluster={}", entries.join(","))
 }
@@ -29,23 +29,23 @@ fn command(args: &[&str]) -> (i32, String) {
     (code, output + &errors)
 }
 
-fn wipe(member: &mut Member) {
+pub fn wipe(member: &mut Member) {
     member.kill();
     fs::remove_dir_all(member.data_dir()).unwrap();
 }
 
-fn get(member: &Member, path: &str) -> Option<http1::Response> {
+pub fn get(member: &Member, path: &str) -> Option<http1::Response> {
     http1::request(member.client().address(), &http1::get(path), "").ok()
 }
 
-async fn until_ready(members: &[Member]) {
+pub async fn until_ready(members: &[Member]) {
     for member in members {
         until(&format!("{} is ready", member.name), async || get(member, "/readyz").is_some_and(|response| response.status == 200)).await;
     }
 }
 
 /// Waits until a member is live, is not ready for this reason, and serves no client.
-async fn until_waiting(member: &Member, reason: &str) {
+pub async fn until_waiting(member: &Member, reason: &str) {
     eventually(&format!("{} waits: {reason}", member.name), TIMEOUT, async || match get(member, "/readyz") {
         Some(response) if response.status == 503 && response.body.contains(reason) => Ok(()),
         other => Err(other.map(|response| response.body).unwrap_or_default()),
@@ -55,7 +55,7 @@ async fn until_waiting(member: &Member, reason: &str) {
     assert!(member.client().reconnect().get_serializable("key").await.is_err());
 }
 
-async fn put(member: &Member, value: &'static str) -> i64 {
+pub async fn put(member: &Member, value: &'static str) -> i64 {
     eventually("a put", TIMEOUT, async || member.client().reconnect().put("key", value).await).await
 }
 

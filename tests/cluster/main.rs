@@ -7,6 +7,7 @@ mod basics;
 mod common;
 mod copies;
 mod corruption;
+mod empty_starts;
 mod members;
 mod objects;
 mod recovery;

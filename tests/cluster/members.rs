@@ -684,15 +684,19 @@ async fn new_member_answers_no_read_before_it_has_the_data() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = [("a", free_port()), ("b", free_port())];
     let first = TestMember::start(member_config(&dir.path().join("a"), "a", cluster[0].1, &cluster[..1])).await.unwrap();
-    for number in 0..40 {
-        put(&first.server.client(), &format!("other/{number}"), &"x".repeat(500_000)).await;
-    }
     put(&first.server.client(), "key", "old").await;
-    let add = MemberAddRequest { peer_urls: vec![url(cluster[1].1)], is_learner: true };
-    ClusterClient::new(first.channel.clone()).member_add(add).await.unwrap();
+    first.add(cluster[1].1, true).await.unwrap();
 
-    let new = TestMember::start(joining_config(&dir.path().join("b"), "b", cluster[1].1, &cluster)).await.unwrap();
+    // The new member knows no peer yet, so it receives nothing while it listens on another port than the one that was added.
+    let config = joining_config(&dir.path().join("b"), "b", cluster[1].1, &cluster);
+    let mut unreachable = config.clone();
+    unreachable.listen_peer_urls = vec![url(free_port()).parse().unwrap()];
+    let new = TestMember::start(unreachable).await.unwrap();
     let read = RangeRequest { serializable: true, ..RangeRequest::key("key") };
+    assert_eq!(KvClient::new(new.channel.clone()).range(read.clone()).await.unwrap_err().code(), Code::Unavailable);
+    new.server.shutdown().await.unwrap();
+
+    let new = TestMember::start(config).await.unwrap();
     let found = harness::eventually("a read", TIMEOUT, async || KvClient::new(new.channel.clone()).range(read.clone()).await).await;
     assert_eq!(found.into_inner().count, 1);
 }

@@ -257,6 +257,7 @@ async fn settle(site: &Site, commands_max: usize) {
     site.check(outcome);
     site.check(invariants::no_flip(site));
     site.check(answers::one_side_answers(site));
+    site.check(answers::no_repeated_revision(site));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use harness::checkers::history::Request;
 use quorate::Config;
+use quorate::config::ClusterState;
 use quorate::internals::sim::{Cluster, DiskFault, Fault, HostConditions, HostNetwork, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
@@ -42,6 +43,10 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, record_e
     config.watch_progress_notify_interval = Duration::from_millis(500);
     let founders = *[1, 2, 3, 3, 3, 3, 3, 3, 5, 5].choose(rng).expect("not empty");
     let founders = aim.map_or(founders, |aim| if aim == Fault::NoCheckQuorum { 5 } else { 3 });
+    // This choice draws no random number, so it does not change the other seeds' runs.
+    if seed % 2 == 1 || aim.is_some() {
+        config.initial_cluster_state = ClusterState::New;
+    }
     cluster.add_founders(founders, &config);
     let is_calm = rng.random_ratio(1, 4) || aim.is_some();
     for member in 0..founders {

@@ -2,14 +2,17 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use harness::disk::{files_below, fill, small_disk};
-use harness::{binary, eventually, until, until_logged};
+use harness::{Fleet, binary, eventually, until, until_logged};
 use quorate::Client;
+use quorate::backup::{RestoreOptions, restore};
 use quorate::client::RemoteOptions;
 use quorate::config::Url;
 
-use crate::supervised::fleet::{command, until_health, until_role, until_settled, until_warned, until_writable};
+use crate::supervised::fleet::{command, has_warning, until_health, until_role, until_settled, until_warned, until_writable};
 use crate::supervised::loopback::TIMEOUT;
 use crate::supervised::self_restore::{assert_value, client_of, loopback_fleet, put};
 
@@ -132,4 +135,87 @@ async fn start_as_root_leaves_its_new_files_to_the_owner() {
             assert_eq!(file.metadata().unwrap().uid(), if file == foreign { 0 } else { OWNER }, "{}", file.display());
         }
     }
+}
+
+fn bind(fleet: &Fleet, node: usize, from: &Path, to: &Path) {
+    let mut command = Command::new("mount");
+    command.arg("--bind").args([from, to]);
+    fleet.beside(node, move || harness::try_run(&mut command)).unwrap();
+}
+
+/// A stopped server with the value `old`, whose disk is not mounted. Also returns the content of that disk.
+async fn server_without_its_disk() -> (Fleet, PathBuf) {
+    let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), 1, 1);
+    fleet.set_all("KV_BOOTSTRAP_DELAY", "0s");
+    fleet.set_all("KV_PLAINTEXT", "true");
+    fleet.set_all("KV_MIRROR", "key");
+    fleet.start(&[0]);
+    eventually("a put", TIMEOUT, async || fleet.local_endpoint(0).put("key", "old").await).await;
+    fleet.kill(&[0]);
+
+    let disk = fleet.dir(0).with_extension("disk");
+    fs::rename(fleet.dir(0), &disk).unwrap();
+    fs::create_dir(fleet.dir(0)).unwrap();
+    (fleet, disk)
+}
+
+async fn until_old_value(fleet: &Fleet) {
+    until("the old value", async || fleet.local_endpoint(0).get("key").await.is_ok_and(|value| value.is_some_and(|it| it == "old"))).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for a mount namespace"]
+async fn node_waits_for_the_disk_that_fstab_lists() {
+    let (mut fleet, disk) = server_without_its_disk().await;
+    let table = disk.with_extension("fstab");
+    fs::write(&table, format!("LABEL=data {} ext4 nofail 0 2\n", fleet.dir(0).display())).unwrap();
+    bind(&fleet, 0, &table, Path::new("/etc/fstab"));
+
+    fleet.start(&[0]);
+    until_health(&fleet, &[0], "the reason", |all| all[0]["bootstrap"].to_string().contains("is not mounted")).await;
+    assert_eq!(fs::read_dir(fleet.dir(0)).unwrap().count(), 0);
+
+    bind(&fleet, 0, &disk, &fleet.dir(0));
+    until_old_value(&fleet).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for a mount namespace"]
+async fn writes_that_a_mount_covers_are_saved_and_reported() {
+    let (mut fleet, disk) = server_without_its_disk().await;
+    fleet.start(&[0]);
+    let revision = eventually("a put", TIMEOUT, async || fleet.local_endpoint(0).put("key", "covered").await).await;
+
+    bind(&fleet, 0, &disk, &fleet.dir(0));
+    until_old_value(&fleet).await;
+    fleet.restart(0).await;
+    until_warned(&fleet, &[0], "writes-set-aside").await;
+
+    let file = files_below(&disk).into_iter().find(|file| file.extension().is_some_and(|it| it == "backup")).unwrap();
+    assert_eq!(restore(&file, &RestoreOptions::new(disk.with_extension("restored"))).unwrap().backup_revision, revision);
+    fs::remove_file(file).unwrap();
+    until_health(&fleet, &[0], "no warning", |all| all[0]["access"] == "read-write" && !has_warning(&all[0], "writes-set-aside")).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn old_client_stops_a_cluster_that_has_started_empty() {
+    let mut fleet = loopback_fleet(binary(), 2, 1);
+    fleet.start(&[0, 1]);
+    put(&fleet, "old").await;
+    until_role(&fleet, &[1], "client").await;
+    // An empty record has only a format number and a checksum.
+    until("the client has stored the cluster's record", async || fleet.dir(1).join("cluster-record").metadata().unwrap().len() > 10).await;
+
+    fleet.kill(&[1]);
+    fleet.wipe(&[0]);
+    fleet.start(&[0]);
+    until_writable(&fleet, &[0]).await;
+    fleet.start(&[1]);
+    until_warned(&fleet, &[0], "older-cluster").await;
+    assert!(client_of(&fleet, 0).get("key").await.is_err());
+
+    // The cluster was recreated on purpose.
+    command(&fleet, &["resume"]).await;
+    until_writable(&fleet, &[0]).await;
 }

@@ -139,6 +139,11 @@ impl Client {
         call(STATUS_TIMEOUT, MaintenanceClient::new(self.channel()).status(StatusRequest {})).await
     }
 
+    /// The body of the response to a GET request; empty if there is none.
+    pub async fn page(&self, path: &str) -> String {
+        http_get(&self.host, self.address, path).await.map(|response| response.body).unwrap_or_default()
+    }
+
     /// The HTTP status code of `GET /health`.
     pub async fn health(&self) -> io::Result<u16> {
         http_get(&self.host, self.address, "/health").await.map(|response| response.status)

@@ -224,6 +224,11 @@ impl Member {
         self.launch().await;
     }
 
+    /// Runs a tool in the member's namespaces.
+    pub fn exec(&self, tool: &str, args: &[&Path]) {
+        self.host.exec(tool, args);
+    }
+
     /// The process. Panics if the member is stopped.
     pub fn process(&self) -> &Process {
         self.process.as_ref().expect("a running member")

@@ -6,6 +6,8 @@
 //! | it refuses writes for that reason | [`after_refusal`] |
 //! | the sides have met | [`one_side_answers`] |
 //! | its cluster has started empty beside a store with backups | [`ask`] |
+//!
+//! Nor does it [give out a revision again](no_repeated_revision).
 
 use std::time::Duration;
 
@@ -67,6 +69,25 @@ pub fn one_side_answers(site: &Site) -> Result<(), String> {
                 "no wrong answer: the sides met at {:.1?}, and {side:x} serves, but another answers {other}",
                 meeting.start
             ));
+        }
+    }
+    Ok(())
+}
+
+/// A restored or recovered cluster starts above all revisions that its deployment had saved before, if the store has always worked.
+pub fn no_repeated_revision(site: &Site) -> Result<(), String> {
+    let ledger = site.ledger.borrow();
+    if !ledger.store_faulty_at.is_zero() {
+        return Ok(());
+    }
+    for write in ledger.first_writes_of_successors() {
+        let Some(born) = ledger.births.get(&write.cluster) else { continue };
+        let others = ledger.saved.iter().filter(|(cluster, _)| **cluster != write.cluster && !ledger.bystanders.contains(cluster));
+        for (cluster, saved) in others {
+            site.count("checks for repeated revisions");
+            if let Some((revision, _)) = saved.range(write.revision..).find(|(_, at)| **at + STORE_READING_AGE < *born) {
+                return Err(format!("no wrong answer: cluster {cluster:x} had saved revision {revision}, and its successor wrote {write}"));
+            }
         }
     }
     Ok(())

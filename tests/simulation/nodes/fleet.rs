@@ -95,7 +95,8 @@ impl Fleet {
         let mut config = EmbedConfig::default().with_join([POOL]);
         config.servers =
             *[Servers::One, Servers::One, Servers::Three, Servers::Three, Servers::Three, Servers::Five].choose(&mut rng).unwrap();
-        config.replace_after = Some(if rng.random_ratio(3, 4) { REPLACE_AFTER } else { Duration::MAX });
+        // Some fleets keep the default. That choice draws no random number, so it does not change the other seeds' runs.
+        config.replace_after = if rng.random_ratio(3, 4) { Some(REPLACE_AFTER) } else { (seed % 2 == 1).then_some(Duration::MAX) };
         config.promote_timeout = 3 * REPLACE_AFTER;
         config.server.snapshot_catchup_entries = *[20, 5000].choose(&mut rng).unwrap();
         let records = Rc::default();
