@@ -34,7 +34,8 @@
 //! | restore a cluster without an operator | as for a bootstrap; the backups in the stores are restorable | `recovery::self_restore` |
 //! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
 //! | start a node's server empty | the decision or a promotion names it; its node and peers know of no earlier start | `cluster::member` |
-//! | start a standalone member empty | the operator's flags, and no peer knows of an earlier start | `server::bootstrap` |
+//! | start a standalone member empty | no peer knows of an earlier start; all listed members are up, or an operator has said `new` | `server::bootstrap`, `member::election` |
+//! | stop a member that has started empty for good | a peer knows it with other data, and has a leader or is listed; or the member has no write | `member::older_cluster` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
 //! | remove a voter | a quorum commits it; there is a cause for removal | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |
@@ -75,7 +76,7 @@
 //!
 //! # Caveats
 //! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a
-//!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
+//!   standalone member with `new` or without peers, at the restart of a sole server, and at the first start of a recovered cluster.
 //! - If the old cluster reaches no listed node and sends no heartbeat to the store, a self-restore assumes that it is lost. If the old
 //!   cluster returns with further writes, the two clusters have diverged.
 //! - If the disks of a majority of the servers are rolled back together, these servers still form a quorum. Their confirmation counts,
