@@ -136,3 +136,36 @@ fn cost_of_a_bootstrap_is_linear_in_the_fleet() {
         assert!(large < 4 * small, "seed {seed}: {small} events with 20 machines, and {large} with 60");
     }
 }
+
+/// The reboot outlasts the default of `KV_REPLACE_AFTER`. The server stays one only if no client can take its place.
+#[test]
+fn reboot_of_four_minutes_costs_no_write_and_no_redundancy() {
+    let reboot = async |fleet: &mut Fleet, machines: usize| {
+        fleet.config.servers = quorate::embed::Servers::Three;
+        fleet.config.replace_after = None;
+        fleet.has_zones = false;
+        let all: Vec<usize> = (0..machines).map(|_| fleet.add(&Image::default())).collect();
+        all.iter().for_each(|machine| fleet.start(*machine));
+        fleet.until_desired().await?;
+
+        let server = fleet.servers()[0];
+        fleet.stop(server);
+        for _ in 0..8 {
+            fleet.pause(30_000..30_001).await;
+            fleet.until_live("during the reboot").await?;
+        }
+        fleet.start(server);
+        fleet.until_desired().await?;
+        assert_eq!(fleet.servers().contains(&server), machines == 3, "{machines} machines");
+        fleet.check_history().await
+    };
+    for (seed, machines) in [(1, 3), (2, 4)] {
+        let play = async |cluster: Arc<Cluster>| {
+            let mut fleet = Fleet::new(cluster, seed);
+            let outcome = reboot(&mut fleet, machines).await;
+            report(fleet, outcome)
+        };
+        let report = simulate(seed, None, async |cluster| LocalSet::new().run_until(play(cluster)).await);
+        assert_eq!(report.violations, Vec::<String>::new(), "{machines} machines");
+    }
+}

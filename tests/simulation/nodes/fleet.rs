@@ -79,7 +79,7 @@ pub struct Fleet {
     /// A server of an abandoned cluster, which is switched off.
     pub leftover: Option<Machine>,
     pub config: EmbedConfig,
-    has_zones: bool,
+    pub has_zones: bool,
     has_names: bool,
     /// The serial number of the machine on which each node first ran.
     origins: BTreeMap<u128, usize>,

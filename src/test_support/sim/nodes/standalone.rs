@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::super::{Cluster, START_RETRY, no_such_member, open, run_in};
-use crate::config::{BackupConfig, Config, StandaloneOptions};
+use crate::config::{BackupConfig, ClusterState, Config, StandaloneOptions};
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
 use crate::server::{Origin, Server, is_blank};
@@ -36,7 +36,8 @@ impl Cluster {
     /// As [`start_auto`](Self::start_auto), with the `listed` hosts only, a backup store, and `restore=auto` if `restores` is set.
     pub fn start_auto_with(self: &Arc<Self>, host: usize, listed: &[usize], backup: Option<BackupConfig>, restores: bool) {
         let Some(process) = self.launch_node(host) else { return };
-        let config = self.member_config(host, listed);
+        // The flag's value `auto` sets this too.
+        let config = self.member_config(host, listed).with_initial_cluster_state(ClusterState::New);
         let backup = backup.unwrap_or_else(|| BackupConfig::new(""));
         let options = StandaloneOptions { is_auto: true, restores, backup, ..StandaloneOptions::default() };
         let port = Port::new(&config, &options);
