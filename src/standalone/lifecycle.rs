@@ -450,7 +450,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
         if let Some(url) = self.witness().await {
             return Ok(Attempt::wait(format!(
-                "the member at {url} has a cluster's data, and knows this member's address. To join that cluster, add its members to \
+                "the member at {url} has a cluster's data, and knows this member. To join that cluster, add its members to \
                  --initial-cluster, and restart. To start empty, stop them, or set another --initial-cluster-token"
             )));
         }

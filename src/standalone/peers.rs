@@ -206,7 +206,7 @@ impl Caller {
                 let mut channel = PeerChannel::new(self.connector.clone());
                 match timeout(ANSWER_TIMEOUT, channel.connect(|| Ok(url.clone()))).await {
                     Ok(Ok(())) => {
-                        let request = Request { peer_url: url.clone(), order, ..self.sender.clone() };
+                        let request = Request { peer_url: url.clone(), peer_name: peer.name.clone(), order, ..self.sender.clone() };
                         return call_on(channel, request, limit).await;
                     }
                     Ok(Err(status)) => status.message().clone_into(&mut failure),

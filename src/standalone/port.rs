@@ -211,7 +211,7 @@ impl Port {
         lock(&self.shared).reason.clone()
     }
 
-    /// The peer URL of a member with data and the same token that has called this empty process within `period`.
+    /// The peer URL of a member with data that has called this empty process by its name within `period`.
     pub(super) fn witness(&self, period: Duration) -> Option<String> {
         lock(&self.shared).witness.clone().filter(|(_, at)| at.elapsed() < period).map(|(url, _)| url)
     }
@@ -224,7 +224,7 @@ impl Port {
     // ---- For callers
 
     async fn serve(&self, request: Request) -> Result<Response, Failure> {
-        let Request { peer_url, member_id, order, profile, caller_urls, token, token_digest } = request;
+        let Request { peer_url, peer_name, member_id, order, profile, caller_urls, token, token_digest } = request;
         let member = self.member();
 
         // Refuse a call that was meant for another process, as when a cached name points to a reused address. The dialed URL must be in
@@ -247,7 +247,9 @@ impl Port {
             return Err(TooOld::unnamed("the caller").into());
         }
 
-        if profile.is_some() && token_digest == self.token_digest && self.empty().is_some() {
+        // A new deployment at a reused address has another name or token than the member that the caller has lost.
+        let is_meant = token_digest == self.token_digest && self.listed.iter().any(|peer| peer.name == peer_name);
+        if is_meant && profile.is_some() && self.empty().is_some() {
             lock(&self.shared).witness = Some((caller_urls.first().cloned().unwrap_or_default(), Instant::now()));
         }
 

@@ -342,7 +342,8 @@ async fn refused_or_closed(tls_client: &TlsClient) {
 #[ignore = "slow"]
 async fn member_with_untrusted_certificate_cannot_join() {
     let (pki, other, dir, ports) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| member([&pki, &pki, &other][at], dir.path(), &ports, at)).await;
+    let config = |at| member([&pki, &pki, &other][at], dir.path(), &ports, at);
+    let servers = start_all(|at| config(at).with_initial_cluster_state(quorate::config::ClusterState::New)).await;
     for client in [servers[0].client(), servers[1].client()] {
         insist("a put", || client.key("k").put("v")).await;
     }
