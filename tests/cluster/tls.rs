@@ -337,6 +337,23 @@ async fn refused_or_closed(tls_client: &TlsClient) {
     assert!(answer.as_ref().map_or(true, String::is_empty), "{answer:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_peers_with_allowed_names_are_accepted() {
+    for is_by_hostname in [false, true] {
+        let (pki, dir, ports) = (Pki::new(), tempfile::tempdir().unwrap(), ports());
+        let mut config = member(&pki, dir.path(), &ports, 0);
+        let security = &mut config.peer_transport_security;
+        let allowed = if is_by_hostname { &mut security.allowed_hostname } else { &mut security.allowed_cn };
+        *allowed = vec!["b.example.org".into(), "c.example.org".into()];
+        let server = Server::start(config).await.unwrap();
+
+        let peer = |name| TlsClient::new(server.peer_addrs()[0], &pki.ca, Some(&pki.ca.sign(name, &[name, "127.0.0.1"])));
+        peer("c.example.org").health().await.unwrap();
+        assert!(refused(&peer("d.example.org")).await.contains("BadCertificate"));
+        server.shutdown().await.unwrap();
+    }
+}
+
 /// A member whose certificate the others reject cannot join, and reports the reason.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
