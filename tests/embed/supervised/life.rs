@@ -5,7 +5,7 @@ use std::time::Duration;
 use harness::nodes::{get, put};
 use harness::{eventually, until_logged};
 
-use crate::supervised::fleet::{Observer, command, fleet, healths, list, until_health, until_role, until_writable};
+use crate::supervised::fleet::{Observer, command, fleet, healths, list, until_health, until_role, until_writable, wait_until_redundant};
 use crate::supervised::loopback::TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,6 +39,7 @@ async fn younger_cluster_yields_to_the_older() {
     command(&fleet, &["grow", &fleet.address(1).to_string(), &fleet.address(2).to_string()]).await;
     until_health(&fleet, &[1, 2], "voters", |all| all.iter().all(|health| health["route"] == "local")).await;
     assert!(!fleet.log(1).contains("until it is restarted"), "a supervised node has asked for a restart");
+    wait_until_redundant(&fleet);
     fleet.wipe(&[0]);
     fleet.start(&[0]);
     assert_eq!(until_writable(&fleet, &[0, 1, 2]).await, older);
