@@ -18,6 +18,9 @@ const SERVING_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the operator waits before the cluster counts as stuck.
 const ATTEMPTS_MAX: usize = 5;
 
+/// How often the operator waits after a remedy, at least. A restored cluster first watches the backup store for 45 s.
+const ATTEMPTS_AFTER_REMEDY: usize = 3;
+
 /// The time that the nodes get to tell each other of their problems.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
@@ -119,7 +122,9 @@ pub fn no_flip(site: &Site) -> Result<(), String> {
 pub async fn a_way_out(site: &Site, commands_max: usize) -> Result<Outcome, String> {
     let mut commands = 0;
     let mut problems = Vec::new();
-    for _ in 0..ATTEMPTS_MAX {
+    let mut attempts = ATTEMPTS_MAX;
+    while attempts > 0 {
+        attempts -= 1;
         if let Some(outcome) = until_serving(site, |problem| problem.is_divergence() || problem.id == "foreign-cluster").await {
             return Ok(outcome);
         }
@@ -127,7 +132,10 @@ pub async fn a_way_out(site: &Site, commands_max: usize) -> Result<Outcome, Stri
         problems = commands::status(site).await;
         if commands < commands_max {
             site.end_meeting();
-            commands += usize::from(operator::follow_remedies(site, &problems).await);
+            if operator::follow_remedies(site, &problems).await {
+                commands += 1;
+                attempts = attempts.max(ATTEMPTS_AFTER_REMEDY);
+            }
         }
     }
     Err(format!("a way out: the cluster does not serve after {commands} of at most {commands_max} remedies: {problems:?}"))
