@@ -35,7 +35,7 @@
 //! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
 //! | start a node's server empty | the decision or a promotion names it; its node and peers know of no earlier start | `cluster::member` |
 //! | start a standalone member empty | no peer knows of an earlier start; all listed members are up, or an operator has said `new` | `server::bootstrap`, `member::election` |
-//! | stop a member that has started empty for good | a peer knows it with other data, and has a leader or is listed; or the member has no write | `member::older_cluster` |
+//! | stop a member that has started empty for good | a peer knows it with other data; that peer has a leader, or has never run in this cluster, which lists it or has no write | `member::older_cluster` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
 //! | remove a voter | a quorum commits it; there is a cause for removal | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |

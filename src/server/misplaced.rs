@@ -12,6 +12,9 @@
 //! With `initial-cluster-state=auto` only the first case is refused. In the other two the member starts, and [recovery](crate::recovery)
 //! then compares the two clusters by their writes.
 //!
+//! A member of a restored or recovered cluster also starts if a peer runs the cluster that its own descends from. That peer has probably
+//! lost its disk, and learns so only from this member's calls.
+//!
 //! A fourth case gets only a warning: a member has been alone since its bootstrap, but `initial-cluster` now lists other members. It is not
 //! refused, because its directory may hold the authoritative data.
 //!
