@@ -267,25 +267,33 @@ impl Supervisor<'_> {
     /// Waits for a disk that may have the node's data. Only the first role needs this: a node whose disk goes away bootstraps no cluster.
     async fn await_disks(&mut self) -> Result<()> {
         let mut disks = DiskWait::new(&self.config.data_dir, self.config.wal_dir.as_deref());
-        while let Some(reason) = disks.reason() {
-            self.outputs.show_wait(reason.clone());
-            if self.health_port.is_none() {
-                self.health_port = health::open(self.configured_ip(), &self.config, &self.outputs.report).await?;
-            }
-            if self.late.run_until_cancelled(sleep(mounts::POLL_INTERVAL)).await.is_none() {
-                return Err(Error::NoCluster(reason));
-            }
+        if disks.reason().is_none() {
+            return Ok(());
         }
-        // The port is opened again once the node has detected its address.
+
+        let mounted = async {
+            while let Some(reason) = disks.reason() {
+                self.outputs.show_wait(reason.clone());
+                self.late.run_until_cancelled(sleep(mounts::POLL_INTERVAL)).await.ok_or(Error::NoCluster(reason))?;
+            }
+            Ok::<_, Error>(())
+        };
+        let report = async {
+            let ip = advertise::listening_ip_without_data(&self.config).await?;
+            self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            result = mounted => result?,
+            result = report => return result,
+        }
+
+        // The data may lead to another address, so the port is opened again.
         if let Some(port) = self.health_port.take() {
             port.stop(Duration::ZERO).await;
         }
         Ok(())
-    }
-
-    /// The address of the health port while the node has not detected its own.
-    fn configured_ip(&self) -> IpAddr {
-        self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into())
     }
 
     /// Runs the node as a client of an external etcd, until the host stops it.
@@ -294,7 +302,8 @@ impl Supervisor<'_> {
         // A start that is cancelled must not go on waiting for the mirror's lock.
         let Some(opened) = self.control.stop.run_until_cancelled(self.outputs.open_mirror(&self.config)).await else { return Ok(()) };
         opened?;
-        self.health_port = health::open(self.configured_ip(), &self.config, &self.outputs.report).await?;
+        let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
         self.open_endpoint().await?;
         self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
 

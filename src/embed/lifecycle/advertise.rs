@@ -73,6 +73,18 @@ pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState
     Ok(())
 }
 
+/// The address on which the node would listen if it had no data. Waits until the names in `JOIN` resolve, if it needs them.
+///
+/// # Errors
+/// `Config` if the address conflicts with `JOIN` or the certificates.
+pub(super) async fn listening_ip_without_data(config: &EmbedConfig) -> Result<IpAddr> {
+    if let Ok(ip) = config.listening_ip() {
+        return Ok(ip);
+    }
+    let ip = resolve(&config.join, None, false).await;
+    config.check_ip(ip).map(|()| ip)
+}
+
 /// Checks that this machine has the address that the node is to listen on.
 ///
 /// # Errors

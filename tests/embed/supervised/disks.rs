@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use harness::disk::{files_below, fill, small_disk};
-use harness::{Fleet, binary, eventually, until, until_logged};
+use harness::{Fleet, HEALTH_PORT, binary, eventually, until, until_logged};
 use quorate::Client;
 use quorate::backup::{RestoreOptions, restore};
 use quorate::client::RemoteOptions;
@@ -173,6 +173,8 @@ async fn node_waits_for_the_disk_that_fstab_lists() {
 
     fleet.start(&[0]);
     until_health(&fleet, &[0], "the reason", |all| all[0]["bootstrap"].to_string().contains("is not mounted")).await;
+    let on_loopback = fleet.beside(0, || std::net::TcpStream::connect(("127.0.0.1", HEALTH_PORT)).is_ok());
+    assert!(!on_loopback, "the health port must listen only on the node's address");
     assert_eq!(fs::read_dir(fleet.dir(0)).unwrap().count(), 0);
 
     bind(&fleet, 0, &disk, &fleet.dir(0));
