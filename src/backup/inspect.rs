@@ -78,6 +78,7 @@ pub struct Contents {
     pub users: u64,
     /// The number of members of the cluster.
     pub members: u64,
+    pub(super) roles: u64,
 }
 
 /// Reads and verifies the data directory of a stopped member or embedded node. Blocks on disk I/O, and needs space for a copy of the state.
@@ -195,8 +196,14 @@ impl Contents {
         let (term, index) = position.log_id.map_or((0, 0), |id| (*id.leader_id, id.index));
         let leases = lock(&machine.lessor).len() as u64;
         let users = read(&machine.auth).user_names().len() as u64;
+        let roles = read(&machine.auth).role_names().len() as u64;
         let members = position.membership.membership().nodes().count() as u64;
-        Contents { term, index, revision: store.revision(), keys: store.keys() as u64, leases, users, members }
+        Contents { term, index, revision: store.revision(), keys: store.keys() as u64, leases, users, members, roles }
+    }
+
+    /// Whether the store holds nothing that a client has written.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.revision == 1 && self.leases + self.users + self.roles == 0
     }
 }
 

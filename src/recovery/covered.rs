@@ -60,14 +60,13 @@ impl HeldServer {
         let partial = scratch.path().join("partial");
         let found = ServerDir { name: String::new(), path: scratch.path().to_owned(), wal_dir: Some(log) }.save(&partial)?;
         let contents = found.recoverable.ok_or_else(|| Error::Failed(found.damage.join("; ")))?;
-        if contents.revision == 1 {
+        if contents.is_blank() {
             return Ok(None);
         }
 
         let time = unix_time::since_epoch(environment::now()).as_secs();
         let file = dir.join(format!("{PREFIX}{time}{SUFFIX}"));
-        files::rename_within(&partial, &file)?;
-        files::sync_dir(dir).map(|()| Some(file))
+        files::rename_within(&partial, &file).map(|()| Some(file))
     }
 }
 
