@@ -257,6 +257,13 @@ impl MemberContext {
         is_only_voter(self.raft.metrics().borrow_watched().membership_config.membership(), self.id())
     }
 
+    /// The other voters to which this member has no connection.
+    pub fn unconnected_voters(&self) -> Vec<u64> {
+        let stored = self.raft.metrics().borrow_watched().membership_config.clone();
+        let is_connected = |id: u64| id == self.id() || self.network.transport.get(id).is_some_and(|link| link.is_connected());
+        stored.voter_ids().filter(|id| !is_connected(*id)).collect()
+    }
+
     /// Names any member for an operator, as `name (id)`. For another member, the name that it has published takes precedence over its name
     /// in the membership.
     pub fn label(&self, id: u64) -> String {

@@ -245,9 +245,7 @@ impl Election {
         if !ctx.options.awaits_all_members || ctx.raft.metrics().borrow_watched().last_log_index != Some(0) {
             return Vec::new();
         }
-        let stored = ctx.raft.metrics().borrow_watched().membership_config.clone();
-        let is_connected = |id: u64| id == ctx.id() || ctx.network.transport.get(id).is_some_and(|link| link.is_connected());
-        stored.voter_ids().filter(|id| !is_connected(*id)).collect()
+        ctx.unconnected_voters()
     }
 
     /// Why the first election is delayed, although a majority is up.

@@ -1,7 +1,5 @@
 //! Takes the snapshot of a member's health, from which the [checks](crate::telemetry::status::Check) and the status page are derived.
 
-use openraft::async_runtime::watch::WatchReceiver;
-
 use super::Member;
 use super::fitness::IDLE_POLLS;
 use crate::telemetry::status::{Leader, LocalHealth};
@@ -40,9 +38,7 @@ impl Member {
     }
 
     fn unreachable_voters(&self) -> Vec<String> {
-        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-        let is_connected = |id: u64| id == self.ctx.id() || self.transport().get(id).is_some_and(|link| link.is_connected());
-        let mut labels: Vec<String> = stored.voter_ids().filter(|id| !is_connected(*id)).map(|id| self.label(id)).collect();
+        let mut labels: Vec<String> = self.ctx.unconnected_voters().into_iter().map(|id| self.label(id)).collect();
         labels.sort();
         labels
     }
