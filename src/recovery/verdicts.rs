@@ -290,7 +290,7 @@ impl Rival {
 impl ServerProfile {
     /// The id of this cluster's voter at the address where `other`, a server of another cluster, now runs; `None` if that voter is this
     /// server. The replaced voter no longer runs, although a delayed message from it may just have arrived.
-    pub(super) fn voter_replaced_by(&self, other: &ServerProfile) -> Option<u64> {
+    pub(crate) fn voter_replaced_by(&self, other: &ServerProfile) -> Option<u64> {
         let (url, _) = other.voters.iter().find(|(_, id)| **id == other.member_id)?;
         self.voters.get(url).copied().filter(|id| *id != self.member_id)
     }

@@ -28,6 +28,7 @@ use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Join, Peer, Recover, Removed, Request, Response, Running, Starting};
+use crate::raft::timeline::forks::are_related;
 use crate::raft::voters::is_voter;
 use crate::recovery::arbiter::{Arbiter, StoreSettings};
 use crate::recovery::rebuild::Rebuilder;
@@ -61,6 +62,12 @@ pub(super) enum Phase {
     },
     Removed,
     Running(Arc<Member>),
+}
+
+/// Whether the server `own` runs an unrelated cluster at the address of one of the other server's voters.
+fn has_started_empty(own: &ServerProfile, other: &ServerProfile) -> bool {
+    let is_unrelated = |(own, other): (&LogSummary, &LogSummary)| !are_related(own.family(), other.family());
+    other.voter_replaced_by(own).is_some() && own.log_summary.as_ref().zip(other.log_summary.as_ref()).is_some_and(is_unrelated)
 }
 
 /// The state that the lifecycle shares with the peer port.
@@ -259,14 +266,16 @@ impl Port {
             // cluster with another token, does not. But equal tokens are not enough, because a clone of the deployment has the same token,
             // and may list this member by mistake. So this member's side must know the caller too, in one of two ways:
             //
-            // - `is_listed`: the caller is in this member's `initial-cluster` or membership.
+            // - `is_listed`: the caller is in this member's `initial-cluster` or membership, or its cluster has grown around this member.
             // - `is_claimed`: this member's cluster *claims* the caller's, that is, declares that it replaces that cluster.
             //
             // A claim does not count if `is_foreign_self_restore` finds that this cluster belongs to another deployment, such as a test
             // environment, and has merely restored itself from a copy of the caller's backups.
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
-            let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));
+            let is_sole = self.listed.len() == 1 && members.len() == 1;
+            let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls))
+                || (is_meant && is_sole && has_started_empty(&own, theirs));
             let is_claimed = own.log_summary.iter().flat_map(LogSummary::family).any(|id| id == theirs.cluster_id && id != own.cluster_id);
             if !is_stranger(Some(&own), theirs, [self.token_digest, token_digest])
                 && (is_listed || (is_claimed && !self.rebuilder.sources.is_foreign_self_restore(&own, theirs).await))

@@ -99,6 +99,22 @@ async fn wiped_first_member_stops_for_good_before_it_serves() {
 }
 
 #[tokio::test]
+async fn wiped_first_member_stops_although_it_was_added_again_under_another_id() {
+    let mut members = grown(3).await;
+    let id = members[0].client().status().await.unwrap().header.unwrap().member_id;
+    wipe(&mut members[0]);
+    let other = members[1].client().reconnect();
+    eventually("the removal", TIMEOUT, async || other.remove_member(id).await).await;
+    eventually("the addition", TIMEOUT, async || other.add_member(members[0].peer_url(), true).await).await;
+
+    let all = list(&members);
+    members[0].spawn_with(&[&all, "--initial-cluster-state=existing"]);
+    until_logged("published local member", || members[0].recent_log()).await;
+    until("the others know its disk", async || other.members().await.is_ok_and(|all| all.iter().all(|it| !it.name.is_empty()))).await;
+    assert_first_member_stops(&mut members).await;
+}
+
+#[tokio::test]
 async fn wiped_first_member_stops_beside_a_cluster_that_was_recovered_since() {
     let mut members = grown(2).await;
     members.truncate(1);
@@ -162,13 +178,56 @@ async fn member_that_other_machines_reach_listens_only_until_its_first_write() {
     assert!(!member.recent_log().contains(LISTENS));
 }
 
-#[tokio::test]
-async fn wiped_auto_member_that_lists_only_itself_waits_for_its_cluster() {
+/// Three `auto` members, of which the first lists only itself.
+async fn grown_by_auto() -> Cluster {
     let mut cluster = three();
-    let [alone, all] = [1, 3].map(|size| list(&cluster[..size]));
+    let alone = list(&cluster[..1]);
     cluster.iter_mut().for_each(|member| member.add_flag("--initial-cluster-state=auto"));
     cluster[0].add_flag(alone);
     fill(&mut cluster).await;
+    cluster
+}
+
+#[tokio::test]
+async fn wiped_auto_member_that_started_before_its_cluster_stops_serving() {
+    let mut cluster = grown_by_auto().await;
+    let is_voter = |member: &quorate::proto::etcdserverpb::Member| !member.is_learner;
+    until("three voters", async || cluster[0].client().members().await.is_ok_and(|all| all.len() == 3 && all.iter().all(is_voter))).await;
+    cluster.iter_mut().for_each(Member::kill);
+    wipe(&mut cluster[0]);
+    cluster[0].launch().await;
+    put(&cluster[0], "astray").await;
+
+    cluster[1..].iter_mut().for_each(Member::spawn);
+    until("the member refuses reads", async || cluster[0].client().get("key").await.is_err()).await;
+    assert_eq!(cluster[0].client().get_serializable("key").await.unwrap().0.unwrap(), "astray");
+    assert_value(&cluster[1], "old").await;
+    put(&cluster[1], "new").await;
+}
+
+#[tokio::test]
+async fn sole_auto_member_serves_on_when_another_cluster_lists_it_by_mistake() {
+    let mut cluster = three();
+    let lists = [list(&cluster[..1]), list(&cluster[1..2]), list(&cluster[..2])];
+    for (member, alone) in cluster.iter_mut().zip(&lists[..2]) {
+        member.add_flag("--initial-cluster-state=auto");
+        member.add_flag(alone);
+        member.launch().await;
+        put(member, "own").await;
+    }
+
+    cluster[1].kill();
+    cluster[1].spawn_with(&[&lists[2]]);
+    assert_value(&cluster[1], "own").await;
+    // Longer than the interval at which a member polls those that it lists.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    put(&cluster[0], "new").await;
+}
+
+#[tokio::test]
+async fn wiped_auto_member_that_lists_only_itself_waits_for_its_cluster() {
+    let mut cluster = grown_by_auto().await;
+    let all = list(&cluster);
 
     wipe(&mut cluster[0]);
     put(&cluster[1], "new").await;
@@ -341,6 +400,24 @@ async fn writes_that_a_mount_covers_are_saved_and_reported() {
     assert_eq!(restore(&file, &RestoreOptions::new(disk.with_extension("restored"))).unwrap().backup_revision, revision);
     fs::remove_file(file).unwrap();
     until_status(member, "Healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for a mount namespace"]
+async fn covered_store_without_keys_is_saved_unless_it_is_blank() {
+    for has_lease in [false, true] {
+        let (mut cluster, disk) = member_without_its_disk().await;
+        let member = &mut cluster[0];
+        member.launch().await;
+        if has_lease {
+            member.client().grant_lease(Duration::from_secs(600)).await.unwrap();
+        }
+
+        bind(member, &disk, member.data_dir());
+        assert!(!member.wait().await.success());
+        let is_saved = fs::read_dir(&disk).unwrap().any(|entry| entry.unwrap().file_name().to_string_lossy().starts_with("covered-"));
+        assert_eq!(is_saved, has_lease);
+    }
 }
 
 #[tokio::test]
