@@ -1,6 +1,7 @@
 //! Black-box tests of the binary: its output, exit codes and signal handling.
 
 use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -391,6 +392,7 @@ async fn unread_log_blocks_neither_the_member_nor_its_exit() {
     member.signal(Signal::TERM);
     assert_eq!(member.exit_within(harness::TIMEOUT).await.and_then(|status| status.code()), Some(0));
     assert!(log().contains("server stopped"));
+    assert_eq!(std::fs::metadata(dir.path().join("log")).unwrap().mode() & 0o777, 0o600);
 }
 
 #[test]

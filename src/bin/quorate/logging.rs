@@ -17,7 +17,6 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{self, Write as _};
-use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::panic::{self, PanicHookInfo};
 use std::path::Path;
@@ -199,7 +198,7 @@ fn open(output: &LogOutput, rotation: &LogRotation, now: fn() -> SystemTime) -> 
             Box::new(RotatingFile::open(path, rotation, now).map_err(|error| unusable(path, error))?)
         }
         // In append mode the bytes of a single write stay contiguous in the file.
-        LogOutput::File(path) => Box::new(OpenOptions::new().append(true).create(true).open(path).map_err(|error| unusable(path, error))?),
+        LogOutput::File(path) => Box::new(rotation::append_to(path).map_err(|error| unusable(path, error))?),
     })
 }
 
