@@ -325,7 +325,7 @@ impl Default for Config {
             auth_token_ttl: Duration::from_secs(300),
             bcrypt_cost: 10,
             enable_grpc_gateway: true,
-            cors: vec!["*".into()],
+            cors: Vec::new(),
             host_whitelist: vec!["*".into()],
             socket_reuse_port: false,
             grpc_keepalive_interval: Duration::from_secs(2 * 60 * 60),

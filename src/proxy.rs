@@ -31,7 +31,7 @@ use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions};
+use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions, Viewers};
 use crate::api::services::add_reflection;
 use crate::api::{App, CallerKind, Credentials, Limits, Listener, ServeOptions, Serving};
 use crate::client::{Client, Mirror, QueueCalls};
@@ -137,7 +137,7 @@ impl Proxy {
         let metrics = &proxy.metrics;
 
         let grpc = Arc::new(add_reflection(services::router(&proxy, config))?);
-        // Builds the HTTP handler that both kinds of port have. Only the client port adds the access rules and the JSON gateway to it.
+        // Builds the HTTP handler that both kinds of port have. Only the client port adds the JSON gateway to it.
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let own_metrics = metrics.clone();
@@ -148,7 +148,7 @@ impl Proxy {
                 _ => node_paths.as_ref()?(path),
             }));
             match status {
-                Some(status) => http.with_status(StatusPage::new(status, None)),
+                Some(status) => http.with_status(StatusPage::new(status, Viewers::Anyone)),
                 None => http,
             }
         };
@@ -159,15 +159,14 @@ impl Proxy {
             .then(|| crate::api::gateway::Gateway::new(crate::api::transport::pipe_server(grpc.clone()), config.max_request_bytes));
         #[cfg(not(feature = "gateway"))]
         let gateway: Option<Result<_>> = None;
-        let access = Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone(), refuses_pages: true };
-        let http_of_clients = Arc::new(http().with_access(access).with_gateway(gateway.transpose()?));
+        let http_of_clients = Arc::new(http().with_access(Access::of_client_port(config)).with_gateway(gateway.transpose()?));
 
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let closed = metrics.closed_connections();
         let budget = config.budget();
         metrics.set_memory(&budget.memory);
         let for_clients = App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() };
-        let for_monitoring = App { grpc: None, http: Some(Arc::new(http())), ..App::default() };
+        let for_monitoring = App { grpc: None, http: Some(Arc::new(http().with_access(Access::of_other_port(config)))), ..App::default() };
         let mut serving = Vec::new();
         for (kind, listeners, app) in [(CallerKind::Client, listeners, for_clients), (CallerKind::Monitoring, monitoring, for_monitoring)] {
             let limits = Limits::of_port(kind, &budget, options.clone(), closed.clone());

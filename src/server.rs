@@ -157,8 +157,6 @@ pub(crate) struct NodeHooks {
     pub tls: Option<Tls>,
     /// Supplies the node's part of the status page.
     pub notes: NotesSource,
-    /// Whether the client port is also the node's local etcd endpoint. It then refuses requests that a browser sends for a web page.
-    pub is_local_endpoint: bool,
     pub interceptor: Option<Arc<dyn TestHooks>>,
     /// Aborts a transfer of the state from another member during startup. A node needs this second token, because its `cancel` token in
     /// [`Server::start_with`] only ends the waits for other members.

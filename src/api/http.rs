@@ -20,16 +20,18 @@
 //! - A member also answers before it serves clients, while it waits for its cluster or waits to convert etcd's data directory. The response
 //!   gives the reason.
 //! - `/readyz?redundant` also checks that a cluster of embedded nodes has all its servers.
+//! - Web pages are [refused](access) unless `cors` lists their origin, and only they get CORS headers.
 //! - `/version` has one more field, `quorate`.
 //! - This module's paths also work over HTTP/2 without TLS.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, HeaderName, ORIGIN, UPGRADE};
+use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, HeaderName};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use tokio::sync::Semaphore;
 
@@ -51,7 +53,8 @@ mod access;
 mod status;
 
 pub(crate) use access::Access;
-pub(crate) use status::StatusPage;
+use access::{Arrival, Refusal};
+pub(crate) use status::{StatusPage, Viewers};
 
 /// Maximum scrapes of `/metrics` that may start sending their page in one turn of the runtime. Further scrapes wait until the runtime has
 /// polled its sockets and other tasks.
@@ -151,8 +154,14 @@ fn variables() -> Response<Bytes> {
     respond(StatusCode::OK, JSON, serde_json::json!({ "file_descriptor_limit": files }).to_string())
 }
 
-fn refuse_page() -> Response<ResponseBody> {
-    plain_text(StatusCode::FORBIDDEN, "web pages of this origin are not allowed: see --cors\n").map(ResponseBody::whole)
+fn refuse(refusal: Refusal<'_>) -> Response<Bytes> {
+    match refusal {
+        Refusal::Page => plain_text(StatusCode::FORBIDDEN, "web pages of this origin are not allowed: see --cors\n"),
+        Refusal::Host(host) => {
+            let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
+            plain_text(StatusCode::MISDIRECTED_REQUEST, text)
+        }
+    }
 }
 
 /// A handler that adds paths or overrides built-in ones. Given a path, it returns the content type and the body, or `None` to leave the
@@ -230,24 +239,22 @@ impl Http {
             return plain_text(StatusCode::FORBIDDEN, "a certificate from the cluster's CA is required\n").map(ResponseBody::whole);
         }
 
+        let arrival = match (is_tls, usage.is_on_loopback.load(Ordering::Relaxed)) {
+            (true, _) => Arrival::Tls,
+            (false, true) => Arrival::Loopback,
+            (false, false) => Arrival::Plain,
+        };
+        let origin = match self.access.check(&request, arrival) {
+            Ok(origin) => origin,
+            Err(refusal) => return refuse(refusal).map(ResponseBody::whole),
+        };
+
         // On the peer port, another member may ask to upgrade this connection to a peer stream.
         if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request, usage)) {
             return response;
         }
 
-        // Guard against DNS rebinding. Only some ports (`Access::refuses_pages`) also refuse all requests from web pages that are not
-        // allowed. The others answer such a page, but omit the CORS header that would let it read the response.
-        if !is_tls && let Some(host) = self.access.foreign_host(&request) {
-            let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
-            return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
-        }
-        if self.access.is_refused_page(request.headers()) {
-            return refuse_page();
-        }
-
-        // A path under `/v3/` goes to the gateway, except for a CORS preflight. The status page or this module answers all others. `origin`
-        // is the value for the CORS header; it is `None` if the requesting page may not read the response.
-        let origin = self.access.origin(request.headers());
+        // A path under `/v3/` goes to the gateway, except for a CORS preflight. The status page or this module answers all others.
         let gateway = if request.method() == Method::OPTIONS { None } else { self.gateway.as_ref() };
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
             Some(_) if self.checks.is_starting() => {
@@ -262,11 +269,6 @@ impl Http {
                 let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
                 plain_text(StatusCode::BAD_REQUEST, text).map(ResponseBody::whole)
             }
-            // Refuse a WebSocket from a page whose origin is not allowed. Omitting the CORS header would not suffice, because browsers let
-            // any page open a WebSocket and read from it.
-            Some(_) if origin.is_none() && request.headers().contains_key(ORIGIN) && request.headers().contains_key(UPGRADE) => {
-                refuse_page()
-            }
             // `upgrade` returns `None` unless the request opens a WebSocket.
             Some((gateway, path)) => match gateway::upgrade(gateway, &path, &mut request, usage) {
                 Some(response) => response,
@@ -279,9 +281,7 @@ impl Http {
             None => {
                 let (head, _) = request.into_parts();
                 match &self.status {
-                    Some(page) if StatusPage::takes(&head) => {
-                        Box::pin(page.answer(&head, usage.certificate())).await.map(ResponseBody::whole)
-                    }
+                    Some(page) if StatusPage::takes(&head) => Box::pin(page.answer(&head, usage)).await.map(ResponseBody::whole),
                     _ => self.answer(&head.method, &head.uri).await.map(ResponseBody::whole),
                 }
             }

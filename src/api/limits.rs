@@ -235,6 +235,8 @@ pub(super) struct ConnectionUsage {
     pub opened: Instant,
     /// Whether the client has called the KV, Watch or Lease service.
     pub has_used_keys: AtomicBool,
+    /// Whether the connection's listener is bound to a loopback address.
+    pub is_on_loopback: AtomicBool,
 }
 
 impl ConnectionUsage {
@@ -291,6 +293,7 @@ impl ConnectionUsage {
             certificate: OnceLock::new(),
             opened: Instant::now(),
             has_used_keys: AtomicBool::new(false),
+            is_on_loopback: AtomicBool::new(false),
         })
     }
 

@@ -56,6 +56,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -425,6 +426,7 @@ impl Connections {
 }
 
 async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: Connections, stop: CancellationToken) {
+    let is_on_loopback = listener.local_addr().is_some_and(|address| address.ip().is_loopback());
     let mut backoff = ACCEPT_BACKOFF;
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let (stream, address) = match accepted {
@@ -450,6 +452,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         let security = listener.security();
         let closing = connections.cut.child_token();
         let usage = ConnectionUsage::of_client(limits.clone(), place, address, closing.clone());
+        usage.is_on_loopback.store(is_on_loopback, Ordering::Relaxed);
         let app = app.clone();
         let stop = stop.child_token();
         // A test server's interceptor wraps the connection, so that a test can cut it.

@@ -144,13 +144,13 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(SECURITY, "tls-min-version", Text, "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3.", config.tls_min_version = one_of(MIN_VERSIONS)),
     set!(SECURITY, "tls-max-version", Text, "", "Maximum TLS version: TLS1.2 or TLS1.3. Empty: the newest supported.", config.tls_max_version = one_of(MAX_VERSIONS)),
     set!(SECURITY, "cipher-suites", List, "", "Comma-separated TLS 1.2 cipher suites to allow. Empty: all supported.", config.cipher_suites = list),
-    set!(SECURITY, "cors", List, "*", "Comma-separated origins whose web pages may send requests, such as https://example.org. * or empty: all.", config.cors = or_all),
+    set!(SECURITY, "cors", List, "", "Comma-separated origins whose web pages may send requests, such as https://example.org. Empty: none. *: all.", config.cors = list),
     set!(SECURITY, "host-whitelist", List, "*", "Comma-separated host names by which HTTP clients may address the server without TLS. * or empty: all.", config.host_whitelist = or_all),
 
     set!(AUTH, "auth-token", Text, "simple", "Type of authentication token: 'simple', or 'jwt' with options, as in jwt,pub-key=app.pub,priv-key=app.key,sign-method=RS256,ttl=10m.", config.auth_token = text),
     set!(AUTH, "auth-token-ttl", Number, "300", "Time for which a simple token is valid after its last use, in seconds.", config.auth_token_ttl = seconds_or(300)),
     set!(AUTH, "bcrypt-cost", Number, "10", "Cost of hashing a password with bcrypt, from 4 to 31. Each increment doubles the time.", config.bcrypt_cost = uint),
-    set!(AUTH, "root-password", Text, "", "Password of the user root, with which a new cluster enables authentication. Prefer the variable or the file: other users can see flags. Not an etcd flag.", standalone.root_password = password),
+    set!(AUTH, "root-password", Text, "", "Password of the user root, with which the member enables authentication. Only as a variable or in the configuration file, because every account can read flags. Not an etcd flag.", standalone.root_password = password),
     set!(AUTH, "root-password-file", Text, "", "Path of a file with root's password; it takes precedence over root-password. Not an etcd flag.", standalone.root_password_file = path),
     set!(AUTH, "root-password-reset", Bool, "false", "Replace root's lost password at this start with root-password or root-password-file. Needs a quorum. Not an etcd flag.", standalone.resets_root_password = boolean),
 

@@ -68,6 +68,13 @@ impl Default for ProxyConfig {
     }
 }
 
+impl Config {
+    /// Removes `*` from `cors`. The store may admit a proxy by its certificate or its address, and that access is not for every page.
+    pub(crate) fn forbid_unnamed_origins(&mut self) {
+        self.cors.retain(|origin| origin != "*");
+    }
+}
+
 impl ProxyConfig {
     /// # Errors
     /// `Config` for the first invalid setting.

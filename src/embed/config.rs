@@ -545,7 +545,7 @@ impl EmbedConfig {
         // Allow that only for the default retention.
         let has_default_retention =
             self.server.auto_compaction_mode == AutoCompactionMode::Revision && self.server.auto_compaction_retention == REVISIONS_KEPT;
-        Config {
+        let mut config = Config {
             compacts_for_space: self.server.compacts_for_space && has_default_retention,
             client_transport_security,
             peer_transport_security,
@@ -561,7 +561,11 @@ impl EmbedConfig {
             initial_cluster_token: neutral.initial_cluster_token,
             initial_cluster_state: neutral.initial_cluster_state,
             ..self.server.clone()
+        };
+        if !self.mirror.is_empty() {
+            config.forbid_unnamed_origins();
         }
+        config
     }
 
     /// Returns the log directory of the node with this id, if the log is stored outside the data directory.

@@ -37,7 +37,7 @@ use super::probe::Peer;
 use super::probe::foreign::ForeignCluster;
 use super::probe::status::ClientStatus;
 use super::reconcile::ReplacementStatus;
-use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
+use crate::api::http::{self as api_http, Checks, ExtraPaths, Http, StatusPage, Versions, Viewers};
 use crate::api::{App, CallerKind, Limits, Listener, ServeOptions, Serving};
 use crate::budget::memory::ClientMemory;
 use crate::client::{Mirror, Router};
@@ -439,7 +439,8 @@ pub(super) async fn open(ip: IpAddr, config: &EmbedConfig, report: &Arc<Report>)
     let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
     let http = Http::new(report.clone(), report.facts().metrics, versions)
         .with_paths(report.paths())
-        .with_status(StatusPage::new(report.clone(), None));
+        .with_access(api_http::Access::of_other_port(&config.server))
+        .with_status(StatusPage::new(report.clone(), Viewers::Anyone));
 
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };

@@ -53,6 +53,7 @@ impl GrpcProxy {
     async fn listen(mut config: ProxyConfig, executor: Executor) -> Result<GrpcProxy> {
         config.validate()?;
         config.resolve_paths();
+        config.server.forbid_unnamed_origins();
         // Make the client and the ports use the same memory pool.
         config.server.share_budget();
         let options = RemoteOptions {

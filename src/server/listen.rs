@@ -16,7 +16,7 @@ use super::bind::bind_all;
 use super::gauges::{gauges, write_gauges};
 use super::status::MemberStatus;
 use super::{DRAIN, NodeHooks, OpenMember, Origin, StandaloneHooks, concurrency};
-use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
+use crate::api::http::{Access, Checks, Http, StatusPage, Versions, Viewers};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
 use crate::api::{self, Api, App, CallerKind, ConnectionThreads, Limits, Listener, ServeOptions, Serving};
@@ -129,7 +129,7 @@ impl OpenMember {
         metrics.set_write_source(write_gauges(&self.member));
 
         let status = MemberStatus::new(api.clone(), metrics.clone(), node.map(|node| node.notes.clone()));
-        let apps = self.client_apps(config, node, &api, &status)?;
+        let apps = self.client_apps(config, &api, &status)?;
         let peer = self.peer_app(config, node, standalone, &limits);
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, limits.peer.clone(), peer.clone())).collect();
 
@@ -257,7 +257,7 @@ impl OpenMember {
         }
     }
 
-    fn client_apps(&self, config: &Config, node: Option<&NodeHooks>, api: &Api, status: &Arc<MemberStatus>) -> Result<ClientApps> {
+    fn client_apps(&self, config: &Config, api: &Api, status: &Arc<MemberStatus>) -> Result<ClientApps> {
         let grpc = router(api, config.warning_unary_request_duration, &self.metrics)?;
         let queue_calls = QueueCalls::default();
         let grpc = Arc::new(concurrency::add_methods(grpc, api, &queue_calls).interceptor(api.interceptor.clone()));
@@ -269,8 +269,8 @@ impl OpenMember {
         #[cfg(not(feature = "gateway"))]
         let gateway = None;
 
-        let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
-        let http = self.http(config, node, &config.host_whitelist).with_gateway(gateway).with_status(for_users);
+        let for_users = StatusPage::new(status.clone(), Viewers::Users(self.member.clone()));
+        let http = self.http(Access::of_client_port(config)).with_gateway(gateway).with_status(for_users);
         let client_http = App { http: Some(Arc::new(http)), ..App::default() };
 
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
@@ -278,8 +278,8 @@ impl OpenMember {
         // The `gate` turns gRPC clients away while the member has a startup delay, for example until a new member has caught up.
         let client = App { grpc: Some(grpc), http: shared_http, gate: Some(self.member.clone()), ..App::default() };
 
-        // The monitoring port accepts any host name, and its status page needs no login.
-        let http = self.http(config, node, &[]).with_status(StatusPage::new(status.clone(), None));
+        let page = StatusPage::new(status.clone(), Viewers::UsersAndMonitors(self.member.clone()));
+        let http = self.http(Access::of_other_port(config)).with_status(page);
         let monitoring = App { http: Some(Arc::new(http)), ..App::default() };
         Ok(ClientApps { queue_calls, client, client_http, monitoring })
     }
@@ -294,16 +294,13 @@ impl OpenMember {
         // At a node, callers without a certificate from the cluster's own CA reach only the node's handler, under separate limits.
         let handler_only = |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, slow, &self.metrics));
         let uncertified = node.map(|node| (limits.uncertified.clone(), handler_only(node)));
-        let http = self.http(config, node, &[]).with_streams(self.member.transport().clone());
+        let http = self.http(Access::of_other_port(config)).with_streams(self.member.transport().clone());
         App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), uncertified, ..App::default() }
     }
 
-    /// The HTTP paths that all ports have. `hosts` are the host names that requests may use; an empty list allows all.
-    fn http(&self, config: &Config, node: Option<&NodeHooks>, hosts: &[String]) -> Http {
+    /// The HTTP paths that all ports have.
+    fn http(&self, access: Access) -> Http {
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
-        // A client port that is also the node's local etcd endpoint refuses requests from web pages, unless `cors` names their origin.
-        let refuses_pages = node.is_some_and(|node| node.is_local_endpoint);
-        let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages };
         Http::new(self.member.clone(), self.metrics.clone(), versions).with_access(access)
     }
 }

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 
 use super::DRAIN;
 use super::bind::bind_all;
-use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
+use crate::api::http::{Access, Checks, Http, StatusPage, Versions, Viewers};
 use crate::api::{App, CallerKind, Limits, Listener, Router, ServeOptions, Serving};
 use crate::config::{Budget, Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
@@ -58,11 +58,12 @@ impl Waiting {
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
 
         let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), notes, since: environment::now() });
-        let http = |hosts: &[String]| {
+        let http = |access: Access| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
-            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
             // The shared `reason` answers the health checks; see `impl Checks` below.
-            Http::new(reason.clone(), metrics.clone(), versions).with_access(access).with_status(StatusPage::new(status.clone(), None))
+            Http::new(reason.clone(), metrics.clone(), versions)
+                .with_access(access)
+                .with_status(StatusPage::new(status.clone(), Viewers::Anyone))
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
 
@@ -74,11 +75,11 @@ impl Waiting {
                 CallerKind::Client,
                 // The gate closes HTTP/2 connections at once while `is_starting` holds, which here is always, so that gRPC clients try
                 // other endpoints.
-                App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) },
+                App { gate: Some(reason.clone()), ..app(http(Access::of_client_port(config))) },
                 "listen-client-urls",
             ),
-            (&config.listen_client_http_urls, CallerKind::Client, app(http(&config.host_whitelist)), "listen-client-http-urls"),
-            (&config.listen_metrics_urls, CallerKind::Monitoring, app(http(&[])), "listen-metrics-urls"),
+            (&config.listen_client_http_urls, CallerKind::Client, app(http(Access::of_client_port(config))), "listen-client-http-urls"),
+            (&config.listen_metrics_urls, CallerKind::Monitoring, app(http(Access::of_other_port(config))), "listen-metrics-urls"),
         ] {
             waiting.serve(
                 bind_all(urls, &tls.client, config.socket_reuse_port, false).await.map_err(|err| err.of_setting(setting))?,

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -50,6 +50,18 @@ pub(crate) enum ClientAddress {
     Tcp(SocketAddr),
     /// Several connections from one address.
     AnyPort(IpAddr),
+}
+
+impl ClientAddress {
+    /// Whether the client is on this machine. Istio relays remote clients from 127.0.0.6, so only the usual loopback addresses count.
+    pub fn is_local(self) -> bool {
+        let ip = match self {
+            ClientAddress::Host | ClientAddress::Unix => return true,
+            ClientAddress::Tcp(address) => address.ip(),
+            ClientAddress::AnyPort(ip) => ip,
+        };
+        ip.to_canonical() == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST
+    }
 }
 
 impl fmt::Display for ClientAddress {

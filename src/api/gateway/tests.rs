@@ -15,6 +15,7 @@ use super::super::testing::*;
 use super::super::transport::pipe_server;
 use super::*;
 use crate::api::http::Access;
+use crate::config::Config;
 use crate::telemetry::metrics::Metrics;
 
 mod slow_clients;
@@ -107,7 +108,7 @@ async fn paths_and_methods() {
         assert_eq!((code, body), not_allowed);
     }
     let (code, headers, body) = send(&server, "OPTIONS", "/v3/kv/put", "", "").await;
-    assert_eq!((code, body.as_str(), headers["access-control-allow-origin"].as_str()), (200, "", "*"));
+    assert_eq!((code, body.as_str(), headers.get("access-control-allow-origin")), (200, "", None));
     assert_eq!(send(&server, "HEAD", "/v3/kv/put", "", "").await.2, "");
     for path in ["/v3/", "/v3/nothing", "/v3/kv/put/", "/v3/kv"] {
         assert_eq!(call(&server, path, "{}").await, (404, r#"{"code":5,"message":"Not Found"}"#.into()), "{path}");
@@ -295,14 +296,15 @@ async fn incomplete_body_times_out() {
 #[tokio::test]
 async fn hosts_and_origins() {
     let list = |item: &str| vec![item.to_owned()];
-    let server = start(Access { origins: list("https://a"), hosts: list("x"), refuses_pages: false }).await;
+    let access = |cors, host_whitelist| Access::of_client_port(&Config { cors, host_whitelist, ..Config::default() });
+    let server = start(access(list("https://a"), list("x"))).await;
     let (_, headers, _) = send(&server, "POST", "/v3/kv/put", "Origin: https://a\r\n", "{}").await;
     assert_eq!(headers["access-control-allow-origin"], "https://a");
     let (code, headers, _) = send(&server, "GET", "/health", "Origin: https://b\r\n", "").await;
-    assert!(code == 200 && !headers.keys().any(|name| name.starts_with("access-control")), "{headers:?}");
+    assert!(code == 403 && !headers.keys().any(|name| name.starts_with("access-control")), "{headers:?}");
     assert_eq!(send(&server, "GET", "/v3/watch", "Origin: https://b\r\nUpgrade: websocket\r\n", "").await.0, 403);
     drop(server);
-    let server = start(Access { origins: Vec::new(), hosts: list("localhost"), refuses_pages: false }).await;
+    let server = start(access(Vec::new(), list("localhost"))).await;
     for path in ["/health", "/v3/kv/put"] {
         let (code, _, body) = send(&server, "POST", path, "", "{}").await;
         assert!(code == 421 && body.contains("\"x\""), "{code} {body}");

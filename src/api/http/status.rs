@@ -4,7 +4,7 @@
 //!
 //! On a client port, the page has the same access rule as the Status call: once authentication is enabled, the client must log in as some
 //! user. Browsers have no token, so HTTP basic authentication is also accepted. The password is checked against this member's local state,
-//! which needs no quorum.
+//! which needs no quorum. On a monitoring port, a caller without a login gets the page only on this machine, and otherwise a summary.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
 use super::{JSON, NOSNIFF, only_get, plain_text, respond, values};
+use crate::api::limits::ConnectionUsage;
 use crate::api::{Credentials, permissions};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
-use crate::net::tls::ClientCertificate;
 use crate::telemetry::status::{StatusCache, StatusSource};
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
@@ -27,16 +27,24 @@ const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 /// Forbids scripts and external resources, whatever the page contains.
 const POLICY: HeaderValue = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'; img-src data:; form-action 'none'");
 
+/// The callers that may see the whole page.
+pub(crate) enum Viewers {
+    Anyone,
+    /// The member's users, once authentication is enabled.
+    Users(Arc<Member>),
+    /// Also callers on this machine. Others get only the ids of the problems, which suffice for an alert.
+    UsersAndMonitors(Arc<Member>),
+}
+
 /// Serves the status page and its JSON data.
 pub(crate) struct StatusPage {
     cache: StatusCache,
-    /// The member whose users may view the page; `None` on a port without authentication.
-    users_of: Option<Arc<Member>>,
+    viewers: Viewers,
 }
 
 impl StatusPage {
-    pub fn new(source: Arc<dyn StatusSource>, users_of: Option<Arc<Member>>) -> StatusPage {
-        StatusPage { cache: StatusCache::new(source), users_of }
+    pub fn new(source: Arc<dyn StatusSource>, viewers: Viewers) -> StatusPage {
+        StatusPage { cache: StatusCache::new(source), viewers }
     }
 
     /// Whether [`answer`](Self::answer) handles this request.
@@ -50,7 +58,7 @@ impl StatusPage {
         }
     }
 
-    pub(super) async fn answer(&self, request: &Parts, certificate: Option<&Arc<ClientCertificate>>) -> Response<Bytes> {
+    pub(super) async fn answer(&self, request: &Parts, usage: &ConnectionUsage) -> Response<Bytes> {
         if request.method != Method::GET && request.method != Method::HEAD {
             return only_get();
         }
@@ -61,14 +69,23 @@ impl StatusPage {
             return response;
         }
 
-        let mut response = match self.admit(&request.headers, certificate).await {
+        let mut response = match self.admit(&request.headers, usage).await {
             Ok(()) if request.uri.path() == "/status" => {
                 let refreshes = values(request.uri.query().unwrap_or_default(), "refresh").next().is_some();
                 respond(StatusCode::OK, HTML, self.cache.get().await.to_html(refreshes))
             }
             Ok(()) => respond(StatusCode::OK, JSON, self.cache.get().await.to_json().to_string()),
+            Err(Error::Apply(ApplyError::UserEmpty | ApplyError::PermissionDenied))
+                if matches!(self.viewers, Viewers::UsersAndMonitors(_)) =>
+            {
+                respond(StatusCode::OK, JSON, self.cache.get().await.to_summary().to_string())
+            }
             Err(Error::Apply(
-                ApplyError::UserEmpty | ApplyError::InvalidAuthToken | ApplyError::AuthFailed | ApplyError::NoPasswordUser,
+                ApplyError::UserEmpty
+                | ApplyError::PermissionDenied
+                | ApplyError::InvalidAuthToken
+                | ApplyError::AuthFailed
+                | ApplyError::NoPasswordUser,
             )) => {
                 let mut response = plain_text(StatusCode::UNAUTHORIZED, "authentication is enabled: log in as any user of this cluster\n");
                 response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="quorate", charset="UTF-8""#));
@@ -81,12 +98,16 @@ impl StatusPage {
     }
 
     /// Checks that the client may view the page. A basic login takes precedence over a token or a certificate.
-    async fn admit(&self, headers: &HeaderMap, certificate: Option<&Arc<ClientCertificate>>) -> Result<()> {
-        let Some(member) = self.users_of.as_ref().filter(|member| member.machine.is_auth_enabled()) else { return Ok(()) };
+    async fn admit(&self, headers: &HeaderMap, usage: &ConnectionUsage) -> Result<()> {
+        let member = match &self.viewers {
+            Viewers::UsersAndMonitors(_) if usage.address.is_local() => return Ok(()),
+            Viewers::Users(member) | Viewers::UsersAndMonitors(member) if member.machine.is_auth_enabled() => member,
+            _ => return Ok(()),
+        };
         if let Some((name, password)) = basic_login(headers) {
             return member.users.check_password(&name, &password).await.map(drop);
         }
-        let caller = permissions::identify(member, Credentials::new(headers, certificate)).await?;
+        let caller = permissions::identify(member, Credentials::new(headers, usage.certificate())).await?;
         Ok(member.auth().check_known(&caller)?)
     }
 }

@@ -387,16 +387,7 @@ impl NodeParts {
         let report = Arc::downgrade(report);
         let tls = self.node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?;
         let notes = Arc::new(move || report.upgrade().map(|report| report.server_notes()).unwrap_or_default());
-        // A node with a mirror has a local etcd endpoint. If the server listens at the same address, its client port is that endpoint.
-        let is_local_endpoint = !config.mirror.is_empty() && super::endpoint::is_taken_by_server(config);
-        let hooks = NodeHooks {
-            handler: peer_port::handler(&self.node),
-            tls,
-            notes,
-            is_local_endpoint,
-            interceptor: config.interceptor.clone(),
-            abort,
-        };
+        let hooks = NodeHooks { handler: peer_port::handler(&self.node), tls, notes, interceptor: config.interceptor.clone(), abort };
 
         // The server opens the peer port itself.
         if let Some(port) = self.bootstrap_port.take() {

@@ -120,6 +120,31 @@ impl Status {
         })
     }
 
+    /// The document for a caller without a login. It has the same keys, but no name, address or location.
+    pub fn to_summary(&self) -> Value {
+        let problems = self.problems();
+        let (state, verdict) = self.verdict(&problems);
+        let without_details = |Problem { id, severity, is_local, .. }| Problem {
+            title: id.clone(),
+            id,
+            severity,
+            detail: String::new(),
+            action: "Log in to see the details.".into(),
+            server: None,
+            is_local,
+        };
+        json!(Document {
+            at: unix_ms(self.at),
+            version: env!("CARGO_PKG_VERSION").into(),
+            state: state.into(),
+            verdict: verdict.into(),
+            problems: problems.into_iter().map(without_details).collect(),
+            writable: self.access.refusal.is_none(),
+            changed_at: unix_ms(self.access.since),
+            ..Document::default()
+        })
+    }
+
     fn server(&self, server: &ServerStatus) -> Server {
         Server {
             id: (server.member.id != 0).then(|| format!("{:x}", server.member.id)),
