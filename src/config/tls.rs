@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use super::validate::invalid;
 use super::{Config, Url};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The TLS settings of the client or the peer listeners, by etcd's names. The flags for peers have the prefix `peer-`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,7 +35,8 @@ pub struct TransportSecurity {
     pub cert_file: Option<PathBuf>,
     /// The private key of `cert_file` in PEM.
     pub key_file: Option<PathBuf>,
-    /// Require a client certificate. As in etcd, setting `trusted_ca_file` implies this option.
+    /// Require a client certificate. As in etcd, setting `trusted_ca_file` implies this option. Without that file, it needs `allowed_cn`
+    /// or `allowed_hostname`.
     pub client_cert_auth: bool,
     /// The CA certificates in PEM to verify clients with. In the peer settings, they verify both ends of a connection. If `None`, the
     /// system's CAs are used.
@@ -56,6 +57,8 @@ pub struct TransportSecurity {
     pub auto_tls: bool,
     /// Certificate revocation lists, in PEM or DER. A client whose certificate's serial number is listed is rejected.
     pub crl_file: Option<PathBuf>,
+    /// Admit only the first certificate in `trusted_ca_file`, which is then a client's chain.
+    pub(crate) trusts_leaf_only: bool,
 }
 
 /// The TLS files of a client, in PEM. They are reloaded when they change; the new files apply to new connections.
@@ -148,10 +151,33 @@ impl TransportSecurity {
         self.client_cert_auth || self.trusted_ca_file.is_some()
     }
 
-    /// Whether clients are authenticated as the user named in their certificate. This needs `client_cert_auth`. That option has no effect
-    /// if the server's certificate is generated and there is no CA file, because clients are then not asked for a certificate.
-    pub(crate) fn logs_in_by_certificate(&self) -> bool {
-        self.client_cert_auth && (!self.is_generated() || self.trusted_ca_file.is_some())
+    /// A setting that restricts the callers, by its flag's name. `prefix` is empty for the client settings, or `peer-`.
+    fn restriction(&self, prefix: &str) -> Option<String> {
+        let long_prefix = if prefix.is_empty() { "client-" } else { prefix };
+        let settings = [
+            (self.client_cert_auth, prefix, "client-cert-auth"),
+            (self.trusted_ca_file.is_some(), prefix, "trusted-ca-file"),
+            (!self.allowed_cn.is_empty(), long_prefix, "cert-allowed-cn"),
+            (!self.allowed_hostname.is_empty(), long_prefix, "cert-allowed-hostname"),
+            (self.crl_file.is_some(), long_prefix, "crl-file"),
+        ];
+        settings.into_iter().find(|(is_set, ..)| *is_set).map(|(_, prefix, name)| format!("{prefix}{name}"))
+    }
+
+    /// Checks that a restriction of the callers keeps strangers out of a TLS listener.
+    fn validate_restriction(&self, prefix: &str) -> Result<()> {
+        let Some(setting) = self.restriction(prefix) else { return Ok(()) };
+        let has_names = !self.allowed_cn.is_empty() || !self.allowed_hostname.is_empty();
+        let why = if self.is_generated() && !prefix.is_empty() {
+            "peers with generated certificates verify none; set peer-cert-file and peer-key-file in place of peer-auto-tls".to_owned()
+        } else if self.trusted_ca_file.is_some() || (self.client_cert_auth && has_names && !self.is_generated()) {
+            return Ok(());
+        } else if self.client_cert_auth {
+            format!("no CA is named, so a stranger would be admitted; set {prefix}trusted-ca-file to the callers' CA")
+        } else {
+            format!("callers are not asked for a certificate; set {prefix}trusted-ca-file to their CA")
+        };
+        Err(Error::Config(format!("{setting} is set, but {why}, or unset {setting}")))
     }
 
     /// Whether the member generates the certificate.
@@ -245,6 +271,8 @@ impl Config {
         let peers = &self.peer_transport_security;
         clients.validate_flag_combinations("", self.client_listeners().any(Url::is_tls))?;
         peers.validate_flag_combinations("peer-", self.has_tls_peers())?;
+        self.validate_restrictions()?;
+
         let min = self.tls_min_version;
         if let Some(max) = self.tls_max_version.filter(|max| *max < min) {
             let expected = format!("it must not be lower than tls-min-version, which is {}", min.as_str());
@@ -255,6 +283,23 @@ impl Config {
             return Err(invalid("self-signed-cert-validity", self.self_signed_cert_validity, expected));
         }
         self.validate_cipher_suites()
+    }
+
+    /// Refuses settings that ask for callers' certificates, but would admit anyone.
+    fn validate_restrictions(&self) -> Result<()> {
+        let clients = &self.client_transport_security;
+        if self.client_listeners().any(Url::is_tls) {
+            clients.validate_restriction("")?;
+        } else if let Some((setting, url)) = clients.restriction("").zip(self.listen_client_urls.first()) {
+            return Err(invalid(
+                "listen-client-urls",
+                url,
+                format!("{setting} has no effect without TLS; use https://, or unset {setting}"),
+            ));
+        }
+
+        // Peers that move to TLS get their files first, and keep their `http` URLs until all have them.
+        if self.listen_peer_urls.iter().any(Url::is_tls) { self.peer_transport_security.validate_restriction("peer-") } else { Ok(()) }
     }
 
     fn validate_cipher_suites(&self) -> Result<()> {
@@ -384,6 +429,51 @@ mod tests {
             assert!(got.strip_prefix("invalid configuration: ").is_some_and(|got| got.starts_with(want)), "{got}, wanted {want}");
         }
         assert_eq!(cipher_suite("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"), Some("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"));
+    }
+
+    #[test]
+    #[cfg(feature = "tls")]
+    fn request_for_certificates_applies_or_is_refused() {
+        fn generate(files: &mut TransportSecurity) {
+            (files.cert_file, files.key_file, files.auto_tls) = (None, None, true);
+        }
+        fn without_ca(files: &mut TransportSecurity, client_cert_auth: bool, names: &[&str]) {
+            files.trusted_ca_file = None;
+            files.client_cert_auth = client_cert_auth;
+            files.allowed_hostname = names.iter().map(|name| name.to_string()).collect();
+        }
+        fn plain(port: u16) -> Url {
+            Url::http("127.0.0.1", port)
+        }
+
+        // The error's text; empty if the settings pass.
+        type Change = fn(&mut Config);
+        let cases: [(Change, &str); 12] = [
+            (|c| c.listen_client_urls = vec![plain(1)], "client-cert-auth has no effect without TLS"),
+            (|c| without_ca(&mut c.client_transport_security, true, &[]), "set trusted-ca-file"),
+            (|c| without_ca(&mut c.client_transport_security, false, &["a"]), "client-cert-allowed-hostname is set"),
+            (|c| without_ca(&mut c.peer_transport_security, true, &[]), "set peer-trusted-ca-file"),
+            (|c| without_ca(&mut c.peer_transport_security, false, &["a"]), "peer-cert-allowed-hostname is set"),
+            (|c| generate(&mut c.peer_transport_security), "in place of peer-auto-tls"),
+            (
+                |c| {
+                    generate(&mut c.client_transport_security);
+                    without_ca(&mut c.client_transport_security, true, &["a"]);
+                },
+                "set trusted-ca-file",
+            ),
+            (|c| generate(&mut c.client_transport_security), ""),
+            (|c| c.listen_client_urls.push(plain(1)), ""),
+            (|c| c.listen_peer_urls = vec![plain(2)], ""),
+            (|c| without_ca(&mut c.peer_transport_security, false, &[]), ""),
+            (|c| without_ca(&mut c.client_transport_security, true, &["a"]), ""),
+        ];
+        for (at, (change, expected)) in cases.into_iter().enumerate() {
+            let mut config = both();
+            change(&mut config);
+            let error = config.validate().err().map(|error| error.to_string()).unwrap_or_default();
+            assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{at}: {error}");
+        }
     }
 
     /// With `auto-tls` no file is needed, and members need no CA.

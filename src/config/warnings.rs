@@ -1,6 +1,6 @@
 //! Settings that are valid, as in etcd, but probably do not do what the operator intends.
 
-use super::{Config, Url};
+use super::Config;
 
 impl Config {
     /// The warnings that a server logs when it starts.
@@ -20,34 +20,9 @@ impl Config {
             warnings.push(format!("host-whitelist has {name:?}, which matches no request; list host names or addresses, without scheme"));
         }
 
-        // At most one warning about TLS for clients, and one about TLS for peers: the first that applies. `prefix` is the prefix of their
-        // flags, so it is empty for clients, and `is_used` says whether TLS is in use for them.
-        let clients = &self.client_transport_security;
-        let peers = &self.peer_transport_security;
-        for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {
-            let has_filter = !files.allowed_cn.is_empty() || !files.allowed_hostname.is_empty() || files.crl_file.is_some();
-            // The first branch is for peers, and also covers the second branch's case, which is thus left to clients. The other branches
-            // are for both. The predicates mean:
-            // - `is_generated`: auto-tls supplies the certificate.
-            // - `asks_for_certificates`: client-cert-auth or trusted-ca-file is set.
-            // - `logs_in_by_certificate`: client-cert-auth is set, and the certificate is not generated or trusted-ca-file is set.
-            if files.is_generated() && !prefix.is_empty() && files.asks_for_certificates() {
-                warnings.push(
-                    "with peer-auto-tls, members accept any certificate; the other settings for peer certificates are ignored".into(),
-                );
-            } else if files.client_cert_auth && !files.logs_in_by_certificate() {
-                warnings.push("client-cert-auth has no effect with auto-tls and no trusted-ca-file: callers need no certificate".into());
-            } else if !is_used && files.client_cert_auth {
-                warnings.push(format!("{prefix}client-cert-auth has no effect without an https URL: callers need no certificate"));
-            } else if files.client_cert_auth && files.trusted_ca_file.is_none() {
-                warnings.push(format!(
-                    "{prefix}client-cert-auth is set without {prefix}trusted-ca-file: a certificate from any of the system's CAs is accepted"
-                ));
-            } else if has_filter && !files.asks_for_certificates() {
-                warnings.push(format!(
-                    "{prefix}trusted-ca-file is not set: callers need no certificate, whatever names are allowed or revoked"
-                ));
-            }
+        // The start is allowed, because peers that move to TLS get their files first.
+        if self.peer_transport_security.client_cert_auth && !self.has_tls_peers() {
+            warnings.push("peer-client-cert-auth has no effect without an https URL: callers need no certificate".into());
         }
         if !self.has_usable_cipher_suite() {
             warnings.push("none of cipher-suites is supported for TLS 1.2; using the default suites".into());
@@ -64,7 +39,7 @@ fn is_origin(text: &str) -> bool {
 
 #[cfg(all(test, feature = "tls"))]
 mod tests {
-    use super::super::TlsVersion;
+    use super::super::{TlsVersion, Url};
     use super::*;
 
     #[test]
@@ -79,11 +54,7 @@ mod tests {
             (|c| c.cors = vec!["example.org".into()], "matches no web page"),
             (|c| c.cors = vec!["https://example.org".into(), "https://example.org/".into()], "matches no web page"),
             (|c| c.host_whitelist = vec!["https://a".into()], "matches no request"),
-            (|c| c.client_transport_security.client_cert_auth = true, "the system's CAs"),
             (|c| c.peer_transport_security.client_cert_auth = true, "no effect without an https URL"),
-            (|c| c.client_transport_security.allowed_hostname = vec!["b".into()], "callers need no certificate"),
-            (|c| c.peer_transport_security.crl_file = Some("crl".into()), "peer-trusted-ca-file is not set"),
-            (|c| (c.peer_transport_security.auto_tls, c.peer_transport_security.client_cert_auth) = (true, true), "accept any certificate"),
             (
                 |c| (c.tls_max_version, c.cipher_suites) = (Some(TlsVersion::V1_2), vec!["TLS_RSA_WITH_RC4_128_SHA".into()]),
                 "default suites",

@@ -136,15 +136,6 @@ pub(crate) fn system_verifier() -> Result<Option<std::sync::Arc<dyn rustls::clie
     Ok(Some(std::sync::Arc::new(verify::ServerVerifier { trusted, domain: None, allowed: Default::default() })))
 }
 
-/// Whether a certificate in the file `chain` names a certificate in the file `authorities` as its issuer. No signature is verified.
-pub(crate) fn names_issuer(chain: &std::path::Path, authorities: &std::path::Path) -> bool {
-    let [chain, authorities] = [chain, authorities].map(|path| pem_file::blocks(&std::fs::read(path).unwrap_or_default()));
-    let [chain, authorities] = [&chain, &authorities].map(|blocks| {
-        blocks.iter().filter_map(|block| Some(x509_parser::parse_x509_certificate(block.contents()).ok()?.1)).collect::<Vec<_>>()
-    });
-    chain.iter().any(|issued| authorities.iter().any(|authority| authority.subject() == issued.issuer()))
-}
-
 /// Whether the file `chain` has a certificate that is valid for the name `localhost`, but none that is valid for the loopback `address`.
 pub(crate) fn lists_only_localhost(chain: &std::path::Path, address: std::net::IpAddr) -> bool {
     let blocks = pem_file::blocks(&std::fs::read(chain).unwrap_or_default());

@@ -357,7 +357,7 @@ impl OpenMember {
             users: UserOptions {
                 tokens,
                 bcrypt_cost: config.bcrypt_cost,
-                by_certificate: config.client_transport_security.logs_in_by_certificate(),
+                by_certificate: config.client_transport_security.client_cert_auth,
             },
         };
 

@@ -196,16 +196,35 @@ async fn endpoint_shows_no_history_that_the_store_has_compacted() {
 }
 
 #[tokio::test]
-async fn endpoint_does_not_guess_the_ca_of_etcds_clients() {
-    let mut options = TestOptions::default();
-    options.tls = Some(TestTls::Mutual);
-    let (cluster, dir) = (TestCluster::start_with(options).await.unwrap(), tempfile::tempdir().unwrap());
-    let (mut config, _) = node_config(&cluster, &dir);
-    let (other, [cert, key]) =
-        (rcgen::generate_simple_self_signed(["other".into()]).unwrap(), ["crt", "key"].map(|name| dir.path().join(name)));
-    std::fs::write(&cert, other.cert.pem()).and_then(|()| std::fs::write(&key, other.signing_key.serialize_pem())).unwrap();
-    config.etcd_tls = cluster.tls_files().clone().with_cert(cert).with_key(key);
-    assert!(within(Node::start(config)).await.unwrap_err().to_string().contains("set KV_TLS_CA"));
+async fn endpoint_admits_other_certificates_only_from_a_named_ca() {
+    let pki = Pki::new();
+    let dir = pki.dir.path();
+    let server = quorate::Server::start(pki.server(&dir.join("store"))).await.unwrap();
+    let store: Url = format!("https://{}", server.client_addrs()[0]).parse().unwrap();
+    let files = |name: &str| {
+        let (cert, key) = pki.ca.sign(name, &["127.0.0.1"]).write(dir, name);
+        // The file has the whole chain, and the issuer in it must not become trusted.
+        std::fs::write(&cert, std::fs::read_to_string(&cert).unwrap() + &pki.ca.pem).unwrap();
+        pki.client_files().with_cert(cert).with_key(key)
+    };
+    let (own, other) = (files("node"), files("other"));
+
+    for is_ca_named in [false, true] {
+        let port = harness::ports::free_port();
+        let config = EmbedConfig::default().with_backend(Backend::Etcd).with_addr([store.clone()]).with_data_dir(dir.join("node"));
+        let mut config = config.with_mirror(["a/"]).with_client_port(port);
+        config.etcd_tls = own.clone();
+        config.tls = if is_ca_named { own.clone() } else { TlsFiles::default() };
+        let node = Node::supervise(config).await.unwrap();
+
+        let put_as = async |files: &TlsFiles, limit| {
+            let options = RemoteOptions::default().with_tls(files.clone()).with_request_timeout(limit);
+            Client::remote(format!("https://127.0.0.1:{port}"), options).unwrap().key("a/1").put("").await
+        };
+        put_as(&own, TIMEOUT).await.unwrap();
+        assert_eq!(put_as(&other, if is_ca_named { TIMEOUT } else { Duration::from_secs(1) }).await.is_ok(), is_ca_named);
+        node.shutdown().await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -3,12 +3,12 @@
 //! It is a [proxy](crate::proxy) over the node's client and its mirror, and outlives every change of role. The exception is a node whose
 //! server itself listens at that loopback address: the server takes the port over while it runs.
 //!
-//! The endpoint admits the same clients as the store:
+//! The store sees only the node's certificate, so the endpoint admits no caller that the store might refuse, unless a setting names it:
 //!
 //! | store | callers need | the endpoint presents |
 //! |---|---|---|
 //! | embedded, with TLS | a certificate from the cluster's CA | the node's certificate |
-//! | etcd, and the node has a client certificate | a certificate from `KV_TLS_CA`, or else `TLS_ETCD_CA` | `KV_TLS_CERT`, or else that client certificate |
+//! | etcd, and the node has a client certificate | a certificate from `KV_TLS_CA`, or else that client certificate | `KV_TLS_CERT`, or else that client certificate |
 //! | etcd, with `KV_TLS_*` only | as configured by `KV_TLS_*` | `KV_TLS_CERT` |
 //! | any other | nothing | plain text |
 
@@ -16,7 +16,7 @@ use crate::api::Listener;
 use crate::config::{Config, TransportSecurity};
 use crate::embed::bootstrap::client::node_url;
 use crate::embed::config::{Backend, EmbedConfig};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::net::tls::{self, NodeTls, Tls};
 use crate::proxy::{Proxy, ProxyPorts};
 
@@ -35,7 +35,7 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
     // The proxy takes its limits and TLS settings from a server configuration. It has no peer port.
     let mut server = config.member();
     if config.backend == Backend::Etcd {
-        server.client_transport_security = security_of_etcd(config, &server)?;
+        server.client_transport_security = security_of_etcd(config, &server);
     }
     server.peer_transport_security = TransportSecurity::default();
 
@@ -68,23 +68,17 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
 }
 
 /// The endpoint's TLS settings with an external etcd. If this node uses a client certificate for etcd, the endpoint's callers need one too.
-fn security_of_etcd(config: &EmbedConfig, server: &Config) -> Result<TransportSecurity> {
-    let Some(own) = &config.etcd_tls.cert else { return Ok(server.client_transport_security.clone()) };
+fn security_of_etcd(config: &EmbedConfig, server: &Config) -> TransportSecurity {
+    let Some(own) = &config.etcd_tls.cert else { return server.client_transport_security.clone() };
 
-    // etcd's own certificate and its clients' certificates may come from different CAs. So the CA that verifies etcd can verify callers
-    // only if it has also issued this node's client certificate.
-    let issuer = config.etcd_tls.ca.as_ref().filter(|ca| tls::names_issuer(own, ca));
-    let ca = config.tls.ca.as_ref().or(issuer).ok_or_else(|| {
-        let why = "TLS_ETCD_CLIENT_CERT was not issued by TLS_ETCD_CA, so the local endpoint cannot tell which clients etcd admits";
-        Error::Config(format!("{why}; set KV_TLS_CA to the CA of etcd's clients, with KV_TLS_CERT and KV_TLS_KEY"))
-    })?;
-
+    // etcd may refuse other certificates of its clients' CA, by a revocation list or by their names.
     let pair = if config.tls.cert.is_some() { &config.tls } else { &config.etcd_tls };
-    Ok(TransportSecurity {
+    TransportSecurity {
         cert_file: pair.cert.clone(),
         key_file: pair.key.clone(),
-        trusted_ca_file: Some(ca.clone()),
+        trusted_ca_file: Some(config.tls.ca.as_ref().unwrap_or(own).clone()),
+        trusts_leaf_only: config.tls.ca.is_none(),
         client_cert_auth: true,
         ..server.client_transport_security.clone()
-    })
+    }
 }

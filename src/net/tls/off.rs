@@ -36,10 +36,6 @@ pub(crate) fn anonymous_connector(names: FileNames, files: &TlsFiles, _: bool) -
     connector(names, files)
 }
 
-pub(crate) fn names_issuer(_: &std::path::Path, _: &std::path::Path) -> bool {
-    false
-}
-
 pub(crate) fn lists_only_localhost(_: &std::path::Path, _: std::net::IpAddr) -> bool {
     false
 }

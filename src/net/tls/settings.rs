@@ -185,7 +185,7 @@ impl Settings {
         let trusted = self.trusted()?;
         // Name the CAs to clients only if they come from a file, and not from the system.
         let mut hints = Vec::new();
-        if self.files.trusted_ca_file.is_some() {
+        if self.files.trusted_ca_file.is_some() && !self.files.trusts_leaf_only {
             hints.extend(trusted.subjects().map(|subject| DistinguishedName::from(subject.to_vec())));
         }
         Ok(Arc::new(ClientVerifier { trusted, hints, allowed: self.allowed.clone(), revoked: self.revoked()? }))
@@ -321,7 +321,13 @@ impl Settings {
     /// The certificates in the CA file or, if no CA file is configured, in the system's trust store.
     fn trusted(&self) -> Result<TrustedCertificates> {
         match &self.files.trusted_ca_file {
-            Some(path) => self.certificates("trusted-ca-file", path).map(TrustedCertificates::new),
+            Some(path) => {
+                let mut certificates = self.certificates("trusted-ca-file", path)?;
+                if self.files.trusts_leaf_only {
+                    certificates.truncate(1);
+                }
+                Ok(TrustedCertificates::new(certificates))
+            }
             None => super::system_certificates().map(TrustedCertificates::new),
         }
     }
