@@ -33,9 +33,9 @@ use sha2::{Digest, Sha256};
 /// The suffix of an encrypted object's name.
 pub(super) const ENCRYPTED: &str = ".age";
 
-/// The warning for plain backups beside encrypted ones.
+/// Why a process without a key writes no data beside encrypted backups.
 pub(super) const FORGOTTEN_KEY: &str =
-    "the store has encrypted backups, but no key file is set, so new ones are plain text; set the key file, or move those backups away";
+    "the store has encrypted backups, but no key file is set, so no backup is made; set the key file, or move those backups away";
 
 /// The first bytes of an age file (`MAGIC`), and the start of the last line of its header (`HEADER_END`).
 const MAGIC: &[u8] = b"age-encryption.org/";

@@ -251,6 +251,12 @@ impl BackupMaker {
         Ok(())
     }
 
+    /// Refuses to write plain text beside encrypted backups.
+    pub fn check_key(&self, stored: &[BackupInfo]) -> Result<()> {
+        let is_forgotten = !self.store.keys().encrypts() && stored.iter().any(BackupInfo::is_encrypted);
+        if is_forgotten { Err(Error::Config(FORGOTTEN_KEY.into())) } else { Ok(()) }
+    }
+
     /// Returns whether this process makes the backup that is due now. On a node, also passes the answer to the [`Expectation`].
     fn accept_duty(&self) -> bool {
         let is_on_duty = self.is_on_duty();
@@ -366,6 +372,12 @@ impl BackupMaker {
     async fn make(&self, begun: SystemTime, kind: BackupKind, retries_successor_check: bool) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
         let mut writer = self.run_tracked(move || store.create(begun, kind)).await?;
+        // A store that cannot be listed proves nothing, and its credentials may allow only writes.
+        if !self.store.keys().encrypts()
+            && let Ok(stored) = self.list().await
+        {
+            self.check_key(&stored)?;
+        }
         // The store has just responded, so repeat the check. If it finds a successor with writes, this process is no longer on duty. If it
         // fails again, go on: a check that keeps failing must not stop the backups.
         if retries_successor_check && self.check_for_successor().await && !self.is_on_duty() {
@@ -439,13 +451,8 @@ impl BackupMaker {
     }
 }
 
-/// Warns of backups that look like predecessors of the `new` backup, but that retention will not remove. Also warns if the new backup is
-/// plain text while the store has encrypted ones.
+/// Warns of backups that look like predecessors of the `new` backup, but that retention will not remove.
 fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retention) {
-    if !new.is_encrypted() && stored.iter().any(BackupInfo::is_encrypted) {
-        tracing::warn!("{FORGOTTEN_KEY}");
-    }
-
     // A backup's `lineage` is its place among the timelines, or `None` if that is unreadable. `supersedes` holds if the new backup has all
     // writes of the other one, or if an operator has chosen to give those writes up.
     let Some(own) = &new.lineage else { return };

@@ -70,6 +70,7 @@ impl Shipper {
         // listing decides how to go on.
         self.check_chain().await?;
         let stored = self.read_stored(timeline).await?;
+        self.maker.check_key(&stored.catalog.backups)?;
         // The store may have backups of a cluster that was restored to replace this one. If so, wait until the member has decided whether
         // it may still write there.
         self.maker.await_verdict(&self.member, &stored.catalog.backups).await?;

@@ -287,6 +287,33 @@ async fn bucket_holds_no_plain_text_and_needs_the_right_key() {
 }
 
 #[tokio::test]
+async fn member_without_the_key_writes_no_plain_text_beside_encrypted_backups() {
+    let bucket = Store::start();
+    let mut site = Site::new().with_bucket(&bucket).with_new_key("key");
+    let member = site.start("data").await;
+    let revision = member.save("a").await;
+    member.stop().await;
+
+    let key_file = site.config.key_file.take();
+    assert!(matches!(site.listing().backups[0].soundness, Soundness::Unreadable(_)));
+    let member = site.launch("data").await;
+    put(&member.client, "confidential key", "confidential value").await;
+    let error = member.backups.back_up().await.unwrap_err().to_string();
+    assert!(error.contains("no key file is set"), "{error}");
+    until("the status names the cause", async || member.status()["problems"].to_string().contains("no key file is set")).await;
+    member.backups.shutdown().await;
+    member.server.shutdown().await.unwrap();
+    for name in bucket.objects() {
+        assert!(!String::from_utf8_lossy(&bucket.get(&name).unwrap()).contains("confidential"), "{name}");
+    }
+
+    site.config.key_file = key_file;
+    assert_eq!(site.restored_keys(Some(revision)).await.unwrap().len(), 1);
+    let expected = site.start("data").await.stop().await;
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+}
+
+#[tokio::test]
 async fn each_new_key_gets_a_base_and_old_chains_expire() {
     let mut site = Site::new();
     site.config.keep = 2;
@@ -345,25 +372,6 @@ async fn revisions_just_before_the_base_of_a_new_key_can_be_restored() {
     assert_eq!(site.listing().backups.len(), 2);
     assert_eq!(site.restored_keys(Some(revision)).await.unwrap(), expected);
     assert_eq!(site.restored_keys(None).await.unwrap(), latest);
-}
-
-#[tokio::test]
-async fn start_without_the_key_warns_and_spares_the_encrypted_log() {
-    let mut site = Site::new().with_new_key("key");
-    let member = site.start("data").await;
-    let revision = member.save("a").await;
-    member.save("b").await;
-    member.stop().await;
-
-    let key_file = site.config.key_file.take();
-    assert!(matches!(site.listing().backups[0].soundness, Soundness::Unreadable(_)));
-    let member = site.start("data").await;
-    // The warning ends the round that removes old segments.
-    until("health reports the missing key", async || member.problems() == ["backup-store"]).await;
-    member.stop().await;
-
-    site.config.key_file = key_file;
-    assert_eq!(site.restored_keys(Some(revision)).await.unwrap().len(), 1);
 }
 
 #[tokio::test]
