@@ -642,6 +642,13 @@ impl NewMember<'_> {
             etcd.replay(*restored::last().leader_id, &mut apply)?;
         }
         if self.is_embedded && state.machine.is_auth_enabled() {
+            if !self.options.drop_users {
+                return Err(Error::Config(
+                    "the backup has users, and embedded nodes have none, so every certificate from KV_TLS_CA would get full access; give \
+                     the nodes a CA that has signed only for such clients, and confirm with `quorate restore --node --drop-users`"
+                        .into(),
+                ));
+            }
             tracing::warn!(
                 "authentication was enabled in the backup, but is disabled in the restored cluster: embedded nodes have no credentials"
             );

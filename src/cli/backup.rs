@@ -229,6 +229,7 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "mark-compacted", ValueKind::Bool, "true", "Mark all revisions up to the increased one as compacted, so that existing watches are cancelled. False with --bump-revision 0.", mark_compacted = some_boolean),
     set!("Flags", "node", ValueKind::Bool, "false", "Restore a node of a cluster in embedded mode.", node = boolean),
     set!("Flags", "rejoin", ValueKind::Bool, "false", "Take the place of the lost cluster: its embedded nodes, or its members with initial-cluster-state=auto, set their data aside and join. Otherwise the result is an independent copy, unless you restore over a member's directory with its old --initial-cluster.", options.rejoin = boolean),
+    set!("Flags", "drop-users", ValueKind::Bool, "false", "With --node and certificate files: confirm that a backup's users no longer apply, so that every certificate from KV_TLS_CA has full access.", options.drop_users = boolean),
     set!("Flags", "skip-hash-check", ValueKind::Bool, "false", "Accept an etcd database whose checksum is missing or wrong, such as a copied member/snap/db.", options.skip_hash_check = boolean),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of a separate directory for the new member's log. With --node it is KV_WAL_DIR.", options.wal_dir = path),
     set!("Flags", "etcd-wal-dir", ValueKind::Text, "", "For import: etcd's --wal-dir, if it was set.", options.etcd_wal_dir = path),

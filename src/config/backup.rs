@@ -417,6 +417,9 @@ pub struct RestoreOptions {
     /// this option if `initial_cluster` is that of the member's old cluster. If the option is neither set nor implied, the restore makes an
     /// independent copy, which affects no cluster. Default: false.
     pub rejoin: bool,
+    /// Whether a backup with authentication may be restored to an embedded node with certificate files. Nodes have no users, so every
+    /// certificate from their CA then has full access. Default: false.
+    pub drop_users: bool,
     /// Counts the bytes of data that the restore has copied. Default: `None`.
     pub progress: Option<Progress>,
 }
@@ -448,6 +451,7 @@ impl RestoreOptions {
             etcd_wal_dir: None,
             etcd_max_learners: 1,
             rejoin: false,
+            drop_users: false,
             progress: None,
         }
     }

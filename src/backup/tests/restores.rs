@@ -130,7 +130,7 @@ fn authentication_is_disabled_only_for_an_embedded_node() {
         let fixture = Fixture::new();
         fixture.append(&[enabling_auth()], 1);
         let dir = tempfile::tempdir().unwrap();
-        let options = RestoreOptions { data_dir: dir.path().into(), ..latest() };
+        let options = RestoreOptions { data_dir: dir.path().into(), drop_users: true, ..latest() };
         restore_as(fixture.path(), &options, Destination { data_dir: dir.path(), is_embedded }, &Takeover::copy()).unwrap();
 
         let state = OfflineState::open(&dir.path().join("member/state")).unwrap();

@@ -76,8 +76,8 @@ pub struct RestoredNode {
 /// Restores a backup as the server of a new cluster, in the directory of the node with this configuration. See the [module](self). It
 /// blocks on the disk. `file` may be the URL of a backup in an object store.
 ///
-/// The options that apply are `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir`, `etcd_max_learners`, `progress`, `latest`,
-/// `to_revision`, `to_time` and `key_file`. The others follow from the node's configuration, and so does the key file by default.
+/// The options that apply are `bump_revision`, `skip_hash_check`, `rejoin`, `drop_users`, `etcd_wal_dir`, `etcd_max_learners`, `progress`,
+/// `latest`, `to_revision`, `to_time` and `key_file`. The others follow from the node's configuration, and so does the key file by default.
 ///
 /// # Errors
 /// These errors leave the directory unchanged:
@@ -189,6 +189,8 @@ pub(in crate::embed) fn stage(
     options.join_urls = config.join_urls();
     options.initial_advertise_peer_urls = vec![peer_url];
     options.initial_cluster_token = token(&decision);
+    // Without certificate files, the node accepts none of the users' certificates.
+    options.drop_users |= config.tls.is_empty();
     // The restore requires that the earlier revisions are marked as compacted if and only if the revision is bumped.
     options.mark_compacted = options.bump_revision > 0;
     // The access to an object store follows from the node's configuration, not from the caller's options.
