@@ -21,7 +21,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("KV_WAL_DIR", "A directory on another disk for a server's log. Default: in KV_DATA_DIR."),
     ("KV_TOKEN, KV_TOKEN_FILE", "A secret that all nodes share, or its file. With 24 bytes or more it gives the nodes TLS."),
     ("KV_PREVIOUS_TOKEN, KV_PREVIOUS_TOKEN_FILE", "The token that other nodes still have during a rotation."),
-    ("KV_TLS_MODE", "When to use TLS from KV_TOKEN. auto: except on loopback; required: always; prepare: accept it beside plain text, to migrate. Default: auto."),
+    ("KV_TLS_MODE", "When to use TLS from KV_TOKEN. auto: unless KV_PLAINTEXT is set, or an existing cluster on loopback has none; required: always; prepare: accept it beside plain text, to migrate. Default: auto."),
     ("KV_CERT_LIFETIME", "The lifetime of the certificates that this node issues. Default: 168h."),
     ("KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY", "PEM files: the trusted CA, this node's certificate, its key. Read again when they change."),
     ("KV_PEER_TLS_CA, KV_PEER_TLS_CERT, KV_PEER_TLS_KEY", "Separate PEM files for the peer port. Default: the files of the client port."),

@@ -15,6 +15,7 @@ use std::time::Duration;
 #[cfg(feature = "cli")]
 mod command;
 mod host;
+mod protections;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -87,7 +88,7 @@ pub enum Servers {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TlsMode {
-    /// Like `Required` if there is a token, unless plain text is allowed or all nodes are on loopback.
+    /// Like `Required` if there is a token, unless plain text is allowed, or the cluster already runs on loopback without TLS.
     #[default]
     Auto,
     /// The node gets a certificate and accepts TLS, but still accepts and uses plain text. Every node of a running cluster passes through
@@ -225,8 +226,11 @@ pub struct EmbedConfig {
     /// The name of each setting that keeps the whitespace or quotes around its value, because data depends on them, with the warning to
     /// log.
     pub(crate) misread: Vec<(&'static str, String)>,
-    /// A warning for each unknown `KV_*` variable, and for each variable that asks for encryption, backups or a login but has no effect.
+    /// A warning for each unknown `KV_*` variable, and for each variable that only a standalone member reads.
     pub(crate) unknown: Vec<String>,
+    pub(crate) mentions: Vec<protections::Mention>,
+    /// Whether the data directory belongs to a cluster on loopback that was bootstrapped in plain text, which a token does not change.
+    pub(crate) has_plain_cluster: bool,
     /// Whether `replace_after` was set, and so counts as consent for the clients in `JOIN`. A default does not.
     pub(crate) promotes_listed: bool,
     /// Set only in tests.
@@ -275,6 +279,8 @@ impl Default for EmbedConfig {
             thread_hook: None,
             misread: Vec::new(),
             unknown: Vec::new(),
+            mentions: Vec::new(),
+            has_plain_cluster: false,
             promotes_listed: false,
             interceptor: None,
             server: Config {
@@ -355,9 +361,10 @@ impl EmbedConfig {
         }
 
         match self.backend {
-            Backend::Etcd => self.validate_etcd(),
-            Backend::Embedded => self.validate_embedded(),
+            Backend::Etcd => self.validate_etcd()?,
+            Backend::Embedded => self.validate_embedded()?,
         }
+        protections::check(self)
     }
 
     /// Settles [`replace_after`](Self::replace_after) at the start of a node. From then on, `None` means never.
@@ -410,6 +417,7 @@ impl EmbedConfig {
             return invalid("KV_WAL_DIR is empty; name a directory, or leave it out");
         }
 
+        self.has_plain_cluster = tls::has_plain_cluster(self);
         tls::validate(self)?;
         self.member().validate()?;
 
@@ -580,9 +588,7 @@ impl EmbedConfig {
 
     /// Whether this node gets its certificate from the cluster's own CA.
     pub(super) fn uses_own_ca(&self) -> bool {
-        // `Prepare` and `Required` ask for the CA. `Auto` asks for it too, except in two cases: plain text is allowed, or all nodes are on
-        // loopback.
-        let is_wanted = self.tls_mode != TlsMode::Auto || (!self.plaintext && !self.is_on_loopback());
+        let is_wanted = self.tls_mode != TlsMode::Auto || (!self.plaintext && !self.has_plain_cluster);
         self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }
 
@@ -688,6 +694,11 @@ impl EmbedConfig {
 
     pub(super) fn listen_url(&self, port: u16) -> Result<Url> {
         node_url(&SocketAddr::new(self.listening_ip()?, port).to_string(), self.is_tls()).parse()
+    }
+
+    /// The entries of `KV_ADDR`, as `host:port`.
+    pub(super) fn etcd_addresses(&self) -> Vec<String> {
+        self.addr.iter().filter(|url| url.port().is_some()).map(|url| host_port(&url.to_string()).to_owned()).collect()
     }
 
     /// The peer URLs of the JOIN list.

@@ -29,7 +29,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -302,8 +302,10 @@ impl Supervisor<'_> {
         // A start that is cancelled must not go on waiting for the mirror's lock.
         let Some(opened) = self.control.stop.run_until_cancelled(self.outputs.open_mirror(&self.config)).await else { return Ok(()) };
         opened?;
-        let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
+        if self.config.health_port.is_some() {
+            let ip = advertise::listening_ip_with_etcd(&self.config).await;
+            self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
+        }
         self.open_endpoint().await?;
         self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
 

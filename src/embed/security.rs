@@ -193,10 +193,9 @@ pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: 
             "KV_TLS_CA is not set, but this node's cluster was bootstrapped in TLS ({url}), and cannot switch; set KV_TLS_CA, \
              KV_TLS_CERT and KV_TLS_KEY"
         ),
-        (true, true) if !config.uses_own_ca() => format!(
-            "this node's cluster uses TLS with its own CA ({url}); set KV_TOKEN, and unset KV_PLAINTEXT and KV_TLS_CA. On loopback, also \
-             set KV_TLS_MODE=required"
-        ),
+        (true, true) if !config.uses_own_ca() => {
+            format!("this node's cluster uses TLS with its own CA ({url}); set KV_TOKEN, and unset KV_PLAINTEXT and KV_TLS_CA")
+        }
         _ => return Ok(()),
     }))
 }

@@ -203,6 +203,7 @@ async fn expired_certificate_is_reported_until_it_is_renewed_in_both_modes() {
     let dir = pki.dir.path();
     let mut config = configs(dir, 1).remove(0);
     config.token = Token::default();
+    config.plaintext = false;
     config.tls = pki.client_files().with_cert(&pki.server.0).with_key(&pki.server.1);
     let node = start(&config).await.unwrap();
     let server = Server::start(pki.server(&dir.join("standalone"))).await.unwrap();

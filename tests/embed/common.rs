@@ -35,6 +35,7 @@ pub fn node_command(config: &EmbedConfig) -> Command {
     binary.env_clear().env("JOIN", config.join.join(",")).env("HOSTNAME", &config.hostname);
     binary.env("ADVERTISE_IP", config.advertise_ip.unwrap().to_string()).env("KV_DATA_DIR", &config.data_dir);
     binary.env("KV_PEER_PORT", config.peer_port.to_string()).env("KV_CLIENT_PORT", config.client_port.to_string());
+    binary.env("KV_PLAINTEXT", config.plaintext.to_string());
     binary
 }
 

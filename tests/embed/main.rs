@@ -9,6 +9,7 @@ mod foreign_clusters;
 mod members;
 mod namespaces;
 mod observability;
+mod protections;
 mod supervised;
 mod tls;
 mod upkeep;

@@ -114,6 +114,7 @@ fn memberships(config: &EmbedConfig) -> Vec<Vec<usize>> {
 fn command(config: &EmbedConfig, args: &[&str]) -> (bool, String) {
     let mut binary = Command::new(harness::binary());
     binary.arg("node").args(args).env_clear().env("JOIN", at(config)).env("KV_TOKEN", "a secret").env("ADVERTISE_IP", "127.0.0.1");
+    binary.env("KV_PLAINTEXT", "true");
     let (code, _, stderr) = harness::outcome(&mut binary);
     (code == 0, stderr)
 }

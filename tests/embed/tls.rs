@@ -24,6 +24,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 fn plain(dir: &Path, at: usize, places: &[Place]) -> EmbedConfig {
     let mut config = config(dir, at, places[at], join(places));
     config.token = Token::default();
+    config.plaintext = false;
     config
 }
 

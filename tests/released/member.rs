@@ -145,6 +145,7 @@ impl Fleet<'_> {
             ("KV_CLIENT_PORT", "2379".into()),
             ("KV_PEER_PORT", "2380".into()),
             ("KV_SERVERS", self.servers.to_string()),
+            ("KV_PLAINTEXT", "true".into()),
             ("KV_TOKEN", "a secret".into()),
             ("KV_DATA_DIR", self.data_dir(at).display().to_string()),
         ]

@@ -215,7 +215,7 @@ async fn paths_metrics_and_json() {
     run(&["backup", "list", "--json"], &dir.path().join("backup"), &mut found);
 
     let mut variables = node_variables(&dir.path().join("node"), "127.83.0.8").to_vec();
-    variables.push(("KV_HEALTH_PORT", "2381".into()));
+    variables.extend([("KV_HEALTH_PORT", "2381".into()), ("KV_PLAINTEXT", "true".into())]);
     variables.push(("KV_BACKUP_STORE", dir.path().join("backups").display().to_string()));
     let mut node = Member::spawn(&current(), &["embed".into()], &variables, "http://127.83.0.8:2379", dir.path().join("log"));
     node.ready().await;
@@ -224,7 +224,12 @@ async fn paths_metrics_and_json() {
     }
 
     let mut variables = node_variables(&dir.path().join("mirrored"), "127.83.0.9").to_vec();
-    variables.extend([("KV_HEALTH_PORT", "2381".into()), ("KV_MIRROR", "all".into()), ("KV_ZONE", "a".into())]);
+    variables.extend([
+        ("KV_HEALTH_PORT", "2381".into()),
+        ("KV_MIRROR", "all".into()),
+        ("KV_ZONE", "a".into()),
+        ("KV_PLAINTEXT", "true".into()),
+    ]);
     let mut node = Member::spawn(&current(), &["embed".into()], &variables, "http://127.83.0.9:2379", dir.path().join("mirrored.log"));
     node.ready().await;
     for path in ["/metrics", "/v1/health"] {

@@ -1,10 +1,10 @@
 //! The configuration with which a command of the binary reaches the nodes.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use super::{Backend, EmbedConfig, TlsMode};
-use crate::config::Url;
+use crate::config::{Url, source_ip};
 use crate::embed::bootstrap::client::{host_port, is_tls, node_url};
 use crate::embed::bootstrap::state_file;
 use crate::error::{Error, Result};
@@ -26,6 +26,8 @@ impl EmbedConfig {
         }
         // An operator's shell may set the backups' key file without a backup store. Drop such settings, which would fail the validation.
         config.backup.take_if(|backup| backup.dir.as_os_str().is_empty());
+        // A command serves nothing, so it leaves nothing unprotected.
+        config.mentions.clear();
         config.validate()?;
         Ok(config)
     }
@@ -64,7 +66,11 @@ impl EmbedConfig {
 
     /// The URL at which this machine reaches the health port of a node with this configuration; `None` if no such port is set.
     pub(crate) fn health_url(&self) -> Option<Url> {
-        let ip = self.listening_ip().ok().filter(|ip| !ip.is_unspecified()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let to_etcd = || {
+            let resolved = self.etcd_addresses().into_iter().filter_map(|name| name.to_socket_addrs().ok());
+            resolved.flatten().filter_map(source_ip).min_by_key(IpAddr::is_loopback)
+        };
+        let ip = self.listening_ip().ok().or_else(to_etcd).filter(|ip| !ip.is_unspecified()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
         node_url(&SocketAddr::new(ip, self.health_port?).to_string(), false).parse().ok()
     }
 }

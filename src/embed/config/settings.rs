@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::host::{self, host_and_port, port, split_scheme};
+use super::protections::Mention;
 use super::{Backend, EmbedConfig, NEVER, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
 use crate::client::Secret;
 use crate::config::value::{entries, mirror_prefixes, size, switch, unquoted};
@@ -236,6 +237,9 @@ impl EmbedConfig {
         for warning in self.misread.iter().map(|(_, warning)| warning).chain(&self.unknown) {
             tracing::warn!("{warning}");
         }
+        if self.has_plain_cluster {
+            tracing::warn!("despite KV_TOKEN, every local process has access, because the cluster uses plain text; see docs/tls.md");
+        }
         if self.auto_restore
             && let Some(backup) = &self.backup
             && let Some(warning) = backup.self_restore_warning(["KV_RESTORE", "KV_BACKUP_CONTINUOUS", "KV_BACKUP_SCHEDULE"])
@@ -247,10 +251,9 @@ impl EmbedConfig {
     /// Applies the file that `KV_CONFIG_FILE` names, and then the variables.
     fn with_vars(mut self, vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
         let mut vars: Vec<(String, String)> = vars.into_iter().collect();
-        // Warn of variables that ask for encryption, backups or a login, but have no effect. An empty variable may be one of them, so this
-        // comes before the empty ones are dropped.
-        self.unknown.extend(vars.iter().filter_map(|(name, value)| unknown::protection_warning(name, is_set(name, value))));
+        self.mentions.extend(vars.iter().filter_map(|(name, value)| Mention::of(name, is_set(name, value))));
         vars.retain(|(name, value)| is_set(name, value));
+        self.unknown.extend(vars.iter().filter_map(|(name, _)| unknown::member_warning(name)));
         // Sort aliases first. A later variable overrides an earlier one, so a setting's own name wins.
         vars.sort_by_key(|(name, _)| find(name).is_some_and(|setting| setting.name == name));
 
@@ -331,8 +334,7 @@ impl EmbedConfig {
                 given.push(setting.name);
                 self.set(setting, &key, &typed)?;
             } else {
-                // The value is empty. That causes a warning only if it leaves backups unencrypted.
-                self.unknown.extend(unknown::protection_warning(setting.name, false));
+                self.mentions.extend(Mention::of(setting.name, false));
             }
         }
         check_tokens(given.into_iter())

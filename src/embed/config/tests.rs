@@ -28,12 +28,22 @@ fn unknown_variables_get_a_warning_with_the_likely_intent() {
 }
 
 #[test]
-fn protection_without_effect_gets_a_warning() {
-    for (name, value) in [("KV_BACKUP_KEY_FILE", ""), ("ETCD_BACKUP_KEY_FILE", "a secret"), ("ETCD_ROOT_PASSWORD", "a secret")] {
-        let warnings = from(&[("JOIN", "127.0.0.1"), (name, value)]).unwrap().unknown.concat();
-        assert!(warnings.starts_with(name), "{warnings}");
-        assert!(!warnings.contains("a secret"), "{warnings}");
+fn protection_without_effect_is_refused() {
+    let store = ("KV_BACKUP_STORE", "backups");
+    for (name, value) in
+        [("KV_BACKUP_KEY_FILE", ""), ("ETCD_BACKUP_KEY_FILE", "hunter2"), ("ETCD_ROOT_PASSWORD", "hunter2"), ("KV_TOKEN", "")]
+    {
+        let error = from(&[("JOIN", "127.0.0.1"), store, (name, value)]).unwrap_err().to_string();
+        assert!(error.contains(&format!("{name} is")) && !error.contains("hunter2"), "{error}");
     }
+}
+
+#[test]
+fn ignored_protection_passes_if_nothing_is_left_unprotected() {
+    from(&[("JOIN", "127.0.0.1"), ("KV_BACKUP_KEY_FILE", "")]).unwrap();
+    from(&[("JOIN", "127.0.0.1"), ("KV_TOKEN", ""), ("KV_PLAINTEXT", "true")]).unwrap();
+    let with_etcd = from(&[("KV_BACKEND", "etcd"), ("KV_ADDR", "127.0.0.1:2379"), ("ETCD_ROOT_PASSWORD", "hunter2")]).unwrap();
+    assert_eq!(with_etcd.unknown, ["ETCD_ROOT_PASSWORD is ignored: embedded nodes have no users"]);
 }
 
 #[test]
@@ -190,12 +200,13 @@ fn errors_name_the_invalid_tls_setting() {
 
 #[test]
 #[cfg(feature = "tls")]
-fn token_gives_tls_unless_plain_text_is_allowed_or_local() {
+fn token_gives_tls_unless_plain_text_is_allowed() {
     for (more, uses_own_ca, is_tls) in [
         (&[("JOIN", "a")][..], true, true),
         (&[("JOIN", "a"), ("KV_PLAINTEXT", "true")], false, false),
         (&[("JOIN", "a"), ("KV_PLAINTEXT", "true"), ("KV_TLS_MODE", "prepare")], true, false),
-        (&[("JOIN", "localhost")], false, false),
+        (&[("JOIN", "localhost")], true, true),
+        (&[("JOIN", "localhost"), ("KV_PLAINTEXT", "true")], false, false),
         (&[("JOIN", "localhost"), ("KV_TLS_MODE", "required")], true, true),
     ] {
         let config = from(&[&[("KV_TOKEN", "a secret of 24 bytes....")], more].concat()).unwrap();
@@ -312,7 +323,7 @@ fn token_file_of_any_editor_gives_the_same_token() {
     let utf_16: Vec<u8> = "\u{feff}hunter2\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [&b"\xef\xbb\xbfhunter2\r\n"[..], b"\"hunter2\"\n", &utf_16] {
         std::fs::write(&path, bytes).unwrap();
-        let config = from(&[("JOIN", "127.0.0.1"), ("KV_TOKEN_FILE", path.to_str().unwrap())]).unwrap();
+        let config = from(&[("JOIN", "127.0.0.1"), ("KV_TOKEN_FILE", path.to_str().unwrap()), ("KV_PLAINTEXT", "true")]).unwrap();
         assert_eq!(config.token, Token::new("hunter2"));
     }
 
@@ -414,7 +425,7 @@ fn command_finds_the_health_port_where_the_node_listens() {
 
 #[test]
 fn secrets_are_not_shown() {
-    let vars = [("JOIN", "127.0.0.1"), ("KV_TOKEN", "hunter2")];
+    let vars = [("JOIN", "127.0.0.1"), ("KV_TOKEN", "hunter2"), ("KV_PLAINTEXT", "true")];
     let config = from(&vars).unwrap();
     assert!(config.token.is_set() && !format!("{config:?}").contains("hunter2"), "{config:?}");
     let config = EmbedConfig { password: Secret::new("hunter2"), ..config };
@@ -428,12 +439,18 @@ fn file_matches_variables() {
     let path = dir.path().join("kv.yml");
     let write = |text: &str| std::fs::write(&path, text).unwrap();
     write(
-        "join: [127.0.0.1, 127.0.0.2, 127.0.0.3]\nadvertise-ip: 127.0.0.2\nkv-peer-port: 7\nKV_TOKEN: hunter2\nkv-servers:\nkv-replace-after: 90\n",
+        "join: [127.0.0.1, 127.0.0.2, 127.0.0.3]\nadvertise-ip: 127.0.0.2\nkv-peer-port: 7\nKV_TOKEN: a secret of 24 bytes....\nkv-servers:\nkv-replace-after: 90\n",
     );
     let file = EmbedConfig::from_file(&path).unwrap();
     assert_eq!(file.replace_after, Some(Duration::from_secs(90)));
     let list = "127.0.0.1,127.0.0.2,127.0.0.3";
-    let vars = [("JOIN", list), ("ADVERTISE_IP", "127.0.0.2"), ("KV_PEER_PORT", "7"), ("KV_TOKEN", "hunter2"), ("KV_REPLACE_AFTER", "90s")];
+    let vars = [
+        ("JOIN", list),
+        ("ADVERTISE_IP", "127.0.0.2"),
+        ("KV_PEER_PORT", "7"),
+        ("KV_TOKEN", "a secret of 24 bytes...."),
+        ("KV_REPLACE_AFTER", "90s"),
+    ];
     assert_eq!(file, from(&vars).unwrap());
     // A variable wins over the file.
     let both = from(&[("KV_CONFIG_FILE", path.to_str().unwrap()), ("KV_PEER_PORT", "8")]).unwrap();

@@ -9,6 +9,8 @@ use super::{Backend, EmbedConfig, TlsMode, Token, invalid};
 use crate::client::TlsFiles;
 use crate::config::TransportSecurity;
 use crate::config::tls::FileNames;
+use crate::embed::bootstrap::client::is_tls;
+use crate::embed::bootstrap::{node_dir, state_file};
 use crate::error::Result;
 
 /// The variables that name the TLS files: of the nodes, of their peer ports, and of the client for an external etcd.
@@ -152,6 +154,17 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         return invalid("KV_CERT_LIFETIME is 0s; a certificate needs some lifetime, such as 168h");
     }
     Ok(())
+}
+
+/// Whether the node has a token, but its cluster runs on loopback in plain text, and has not begun to move to TLS. A state that cannot be
+/// read is left for the start to report.
+pub(super) fn has_plain_cluster(config: &EmbedConfig) -> bool {
+    let is_undecided = config.token.is_set() && config.tls_mode == TlsMode::Auto && !config.plaintext && config.is_on_loopback();
+    let is_plain = || {
+        let Ok(Some((_, state))) = state_file::read(&config.data_dir) else { return false };
+        state.known().is_some_and(|known| known.servers.iter().all(|server| !is_tls(&server.peer_url)))
+    };
+    is_undecided && is_plain() && !config.data_dir.join(node_dir::KEY).exists()
 }
 
 /// The token that is accepted beside the current one, during a rotation. If the cluster requires TLS from its own CA, a token below

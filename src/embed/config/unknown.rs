@@ -1,5 +1,5 @@
-//! Warnings about variables that have no effect: unknown `KV_*` variables, and ignored settings for encryption, backups or a login. An
-//! unknown variable is not an error, because the host program may have variables of its own.
+//! Warnings about variables that have no effect: unknown `KV_*` variables, and a member's settings for backups. An unknown variable is not
+//! an error, because the host program may have variables of its own.
 
 /// The warning for a variable that is not one of `settings`, if its name begins with `KV_` and Kubernetes has not set it. The value is left
 /// out, because it may be a secret.
@@ -11,15 +11,11 @@ pub(super) fn warning<'a>(name: &str, value: &str, settings: impl Iterator<Item 
     Some(format!("ignored the unknown setting {}{suggestion}", name.escape_debug()))
 }
 
-/// The warning for a variable that asks for encryption, backups or a login, but has no effect: either it is empty, or only a standalone
-/// member reads it. `is_set` is false for an empty variable.
-pub(super) fn protection_warning(name: &str, is_set: bool) -> Option<String> {
-    match name.strip_prefix("ETCD_") {
-        None if name == "KV_BACKUP_KEY_FILE" && !is_set => Some(format!("{name} is empty, so it does not encrypt backups")),
-        Some("ROOT_PASSWORD" | "ROOT_PASSWORD_FILE") if is_set => {
-            Some(format!("{name} is ignored: embedded nodes have no users, and are protected by KV_TOKEN or certificates"))
-        }
-        Some(setting @ ("BACKUP_STORE" | "BACKUP_SCHEDULE" | "BACKUP_CONTINUOUS" | "BACKUP_KEY_FILE" | "RESTORE")) if is_set => {
+/// The warning for a variable that only a standalone member reads.
+pub(super) fn member_warning(name: &str) -> Option<String> {
+    match name.strip_prefix("ETCD_")? {
+        "ROOT_PASSWORD" | "ROOT_PASSWORD_FILE" => Some(format!("{name} is ignored: embedded nodes have no users")),
+        setting @ ("BACKUP_STORE" | "BACKUP_SCHEDULE" | "BACKUP_CONTINUOUS" | "BACKUP_KEY_FILE" | "RESTORE") => {
             Some(format!("{name} is ignored by an embedded node, which reads KV_{setting}"))
         }
         _ => None,

@@ -21,7 +21,7 @@
 //!   then yields an address.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -85,6 +85,19 @@ pub(super) async fn listening_ip_without_data(config: &EmbedConfig) -> Result<Ip
     config.check_ip(ip).map(|()| ip)
 }
 
+/// The address on which a client of an external etcd listens: that of an embedded node with its settings, or else the route to etcd. The
+/// start does not wait for etcd, so each name is tried only once.
+pub(super) async fn listening_ip_with_etcd(config: &EmbedConfig) -> IpAddr {
+    if let Ok(ip) = config.listening_ip() {
+        return ip;
+    }
+    let names = config.etcd_addresses();
+    match routes_to(&names).await {
+        Routes::Outward(ip) | Routes::Loopback(ip) => ip,
+        Routes::Unknown => source_ip(INTERNET).unwrap_or(Ipv4Addr::LOCALHOST.into()),
+    }
+}
+
 /// Checks that this machine has the address that the node is to listen on.
 ///
 /// # Errors
@@ -146,25 +159,14 @@ fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<
 async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> IpAddr {
     let mut is_logged = false;
     loop {
-        let mut loopback = None;
-        let mut are_all_resolved = true;
-        for name in names {
-            let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
-            let addresses: Vec<SocketAddr> = addresses.ok().and_then(|found| found.ok()).into_iter().flatten().collect();
-            are_all_resolved &= !addresses.is_empty();
-            for own in addresses.into_iter().filter_map(source_ip) {
-                // Many machines resolve their own name to loopback: prefer another node's name.
-                if !own.is_loopback() {
-                    return own;
-                }
-                loopback = Some(own);
-            }
-        }
+        let local = match routes_to(names).await {
+            Routes::Outward(own) => return own,
+            Routes::Loopback(own) => Some(own),
+            Routes::Unknown => None,
+        };
 
-        // No name leads to another machine, so use the fallbacks from the module docs. Loopback counts only if all names have resolved,
-        // because an unresolved name may belong to a machine that starts later.
+        // No name leads to another machine, so use the fallbacks from the module docs.
         let internet = || if has_data { source_ip(INTERNET) } else { None };
-        let local = if are_all_resolved { loopback } else { None };
         if let Some(own) = before.or(local).or_else(internet) {
             return own;
         }
@@ -175,6 +177,33 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
         }
         tokio::time::sleep(RETRY).await;
     }
+}
+
+/// The source address for reaching a list of names.
+enum Routes {
+    /// That of the first name that leads to another machine.
+    Outward(IpAddr),
+    /// All names have resolved, and only to loopback. An unresolved name could belong to a machine that starts later.
+    Loopback(IpAddr),
+    Unknown,
+}
+
+async fn routes_to(names: &[String]) -> Routes {
+    let mut loopback = None;
+    let mut are_all_resolved = true;
+    for name in names {
+        let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
+        let addresses: Vec<SocketAddr> = addresses.ok().and_then(|found| found.ok()).into_iter().flatten().collect();
+        are_all_resolved &= !addresses.is_empty();
+        for own in addresses.into_iter().filter_map(source_ip) {
+            // Many machines resolve their own name to loopback: prefer another node's name.
+            if !own.is_loopback() {
+                return Routes::Outward(own);
+            }
+            loopback = Some(own);
+        }
+    }
+    loopback.filter(|_| are_all_resolved).map_or(Routes::Unknown, Routes::Loopback)
 }
 
 #[cfg(test)]

@@ -131,7 +131,10 @@ fn describe(err: io::Error) -> io::Error {
         return io::Error::new(err.kind(), text);
     }
     match cause {
-        Some(rustls::Error::InvalidMessage(_)) => io::Error::new(err.kind(), format!("the server does not answer in TLS: {err}")),
+        Some(rustls::Error::InvalidMessage(_)) => {
+            let hint = "if it uses plain text, name an http URL or, for embedded nodes, set KV_PLAINTEXT=true";
+            io::Error::new(err.kind(), format!("the server does not answer in TLS ({err}); {hint}"))
+        }
         None if is_closed(err.kind()) => io::Error::new(err.kind(), format!("the server may not speak TLS: {err}")),
         _ => err,
     }

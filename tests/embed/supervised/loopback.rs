@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use harness::{eventually, nodes};
 use quorate::embed::admin::{Admin, NodeSummary};
-use quorate::embed::{EmbedConfig, Node, Role, TlsMode, Token};
+use quorate::embed::{EmbedConfig, Node, Role, Token};
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -36,7 +36,7 @@ pub async fn configs(count: usize, listed: usize) -> (Site, Vec<EmbedConfig>) {
     let (dir, places) = (tempfile::tempdir().unwrap(), nodes::places(count));
     let config = |at: usize| {
         let mut config = nodes::config(dir.path(), at, places[at], nodes::join(&places[..listed]));
-        (config.hostname, config.token, config.tls_mode) = (format!("n{at}"), Token::new(TOKEN), TlsMode::Required);
+        (config.hostname, config.token, config.plaintext) = (format!("n{at}"), Token::new(TOKEN), false);
         config
     };
     let configs = (0..count).map(config).collect();

@@ -148,7 +148,13 @@ impl Fleet {
     fn command_of(&self, node: usize, program: &Path) -> Command {
         let mut command = Process::command(program);
         command.env("HOSTNAME", format!("n{node}")).env("KV_DATA_DIR", self.dir(node)).env("KV_HEALTH_PORT", HEALTH_PORT.to_string());
-        command.envs(&self.variables).envs(&self.nodes[node].variables);
+        for (name, value) in self.variables.iter().chain(&self.nodes[node].variables) {
+            if value.is_empty() {
+                command.env_remove(name)
+            } else {
+                command.env(name, value)
+            };
+        }
         command
     }
 

@@ -37,6 +37,7 @@ pub fn config(dir: &Path, at: usize, place: Place, join: Vec<String>) -> EmbedCo
     config.hostname = format!("node-{at}");
     config.data_dir = dir.join(format!("node-{at}"));
     config.token = Token::new("a secret");
+    config.plaintext = true;
     config.start_timeout = TIMEOUT;
     config.bootstrap_delay = Duration::ZERO;
     config
