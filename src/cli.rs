@@ -47,6 +47,7 @@ mod inspect;
 mod log;
 mod log_config;
 mod man;
+mod mention;
 mod node;
 mod protections;
 mod proxy;
@@ -236,6 +237,7 @@ fn load_settings(
 
     settings.log.validate()?;
     settings.config.validate()?;
+    protections::check(settings, env)?;
     settings.standalone.validate(&settings.config)
 }
 
@@ -248,8 +250,7 @@ fn read_settings(
     notes: &mut Vec<Note>,
     refuse: &mut dyn FnMut(Error) -> Result<()>,
 ) -> Result<()> {
-    // Warn of variables for the root password or for backups that have no effect, because they are empty or have the wrong prefix.
-    notes.extend(env.iter().filter_map(protections::of_variable));
+    notes.extend(env.iter().filter_map(protections::warn_of_prefix));
 
     let mut variables = etcd_variables(env)?;
     let file_variable = variables.remove("ETCD_CONFIG_FILE");
@@ -286,9 +287,8 @@ fn read_settings(
             let text =
                 read_file(Path::new(&path)).map_err(|err| Error::Config(format!("cannot read the configuration file {path:?}: {err}")))?;
             let mut load = || {
-                let (assignments, unknown_keys) = yaml::assignments(&text)?;
+                let (assignments, unknown_keys) = yaml::assignments(&text, settings)?;
                 notes.extend(unknown_keys);
-                settings.standalone.ignored_data_dirs.extend(yaml::misspelt_data_dir(&text)?);
                 apply(settings, notes, &assignments, refuse)
             };
             load().map_err(|error| match error {
@@ -302,6 +302,7 @@ fn read_settings(
             apply(settings, notes, &all, refuse)?;
         }
     }
+    settings.mentions.extend(env.iter().filter_map(mention::Mention::of_variable));
     Ok(())
 }
 

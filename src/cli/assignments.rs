@@ -9,8 +9,9 @@ use clap::{Arg, ArgMatches};
 
 use super::args::{Env, given, utf8};
 use super::flag::{Flag, FlagEffect};
+use super::mention::Mention;
 use super::settings::ServerSettings;
-use super::{Note, protections, server_flags};
+use super::{Note, server_flags};
 use crate::error::{Error, Result};
 
 /// A value for a flag.
@@ -54,6 +55,10 @@ impl ServerArgs {
             // log.
             if value.starts_with("--root-password") {
                 return Err(Error::Config(format!("{source} has taken --root-password as its value; is a variable empty?")));
+            }
+            if flag.name == "root-password" {
+                let hint = "put the root password in ETCD_ROOT_PASSWORD, or in the file of --root-password-file";
+                return Err(Error::Config(format!("{source} is refused, because every account can read a process's flags; {hint}")));
             }
             let value = value.to_owned();
             flag.apply(&mut discarded, &source, &value)?;
@@ -137,10 +142,7 @@ pub(super) fn apply(
         if matches!(flag.effect, FlagEffect::Set(_)) && flag.kind.is_negative_duration(value) {
             notes.push(Note::warning(format!("{source} is negative; using 0 instead")));
         }
-        // An empty root password or backup key silently turns that protection off, so warn of it.
-        if value.is_empty() {
-            notes.extend(protections::of_empty(flag.name, source));
-        }
+        settings.mentions.extend(Mention::of_assignment(flag.name, source));
         if *is_deprecated {
             notes.push(Note::warning(format!("{source} is deprecated; use {}", flag.name)));
         }

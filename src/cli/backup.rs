@@ -312,7 +312,7 @@ pub(super) fn parse_backup(matches: &ArgMatches, env: &Env) -> Result<BackupComm
     let SaveFlags { keep, key_file } = read_flags(matches, SAVE_FLAGS)?;
     // The flag was given, but its empty value has parsed as `None`.
     if key_file.is_none() && values(matches, "key-file").next().is_some() {
-        tracing::warn!("--key-file is empty, so it does not encrypt the backup");
+        return Err(Error::Config("--key-file is empty, so the backup would not be encrypted; name the file, or omit the flag".into()));
     }
     Ok(match cluster::parse(matches, env)? {
         ClusterSource::Endpoints { urls, tls } if key_file.is_none() => BackupCommand::Save { dir, endpoints: urls, keep, tls },

@@ -3,6 +3,7 @@
 use super::Note;
 use super::flag::invalid;
 use super::log_config::{LogConfig, ROTATION_JSON};
+use super::mention::Mention;
 use crate::config::{Config, StandaloneOptions};
 use crate::error::Result;
 
@@ -14,6 +15,7 @@ pub(super) struct ServerSettings {
     pub log: LogConfig,
     /// The text of `log-rotation-config-json`, which is used only if rotation is enabled.
     pub rotation_json: String,
+    pub mentions: Vec<Mention>,
 }
 
 impl Default for ServerSettings {
@@ -25,6 +27,7 @@ impl Default for ServerSettings {
             standalone: StandaloneOptions::default(),
             log: LogConfig::default(),
             rotation_json: ROTATION_JSON.into(),
+            mentions: Vec::new(),
         }
     }
 }

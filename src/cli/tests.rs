@@ -201,7 +201,7 @@ fn conflicting_flags_of_commands_are_rejected() {
 
 #[test]
 fn test_server_takes_only_the_flags_of_a_plain_member() {
-    for flags in ["--root-password=x", "--initial-cluster-state=auto"] {
+    for flags in ["--root-password-file=x", "--initial-cluster-state=auto"] {
         let error = invocation(&format!("test-server -- {flags}")).unwrap_err().to_string();
         assert!(error.contains("only to a standalone member"), "{flags}: {error}");
     }

@@ -16,8 +16,9 @@ use serde_json::{Map, Number, Value};
 
 use super::assignments::Assignment;
 use super::flag::{Flag, FlagEffect, ValueKind};
+use super::mention::{self, Mention};
 use super::settings::ServerSettings;
-use super::{Note, protections, server_flags};
+use super::{Note, server_flags};
 use crate::error::{Error, Result};
 
 /// Maximum nesting in a file; etcd's own keys need three levels. A more deeply nested file is rejected.
@@ -52,12 +53,12 @@ const SECTIONS: &[(&str, &[(&str, &str)])] = &[
     ]),
 ];
 
-/// The assignments of a file, in order, and warnings about unknown keys.
-pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
+/// The assignments of a file, in order, and warnings about unknown keys. Records the keys without effect in `settings`.
+pub(super) fn assignments(text: &str, settings: &mut ServerSettings) -> Result<(Vec<Assignment>, Vec<Note>)> {
     let mut assignments = Vec::new();
     let mut notes = Vec::new();
     // etcd lets YAML convert any value, so `name: 01` means 1. It has no setting for a password, which must stay as it was typed.
-    for (key, value) in as_typed(text, &entries(text)?, protections::is_protection)? {
+    for (key, value) in as_typed(text, &entries(text)?, mention::is_secret)? {
         let name = key.to_ascii_lowercase();
         if let Some((section, keys)) = SECTIONS.iter().find(|(section, _)| *section == name) {
             let inside = match value {
@@ -75,8 +76,8 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
         } else {
             // A `Command` flag (`version`, `config-file`) is an instruction, not a setting. In a file it counts as an unknown key.
             let flag = server_flags::find(&name).filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command));
-            // Warn if YAML has dropped the value of a root password or a backup key file.
-            notes.extend(protections::of_key(&name, &value));
+            settings.mentions.extend(Mention::of_key(&name, &value));
+            settings.standalone.ignored_data_dirs.extend(misspelt_data_dir(&key, &value));
             push(flag, name, value, &mut assignments, &mut notes)?;
         }
     }
@@ -84,11 +85,9 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
 }
 
 /// A key such as `data_dir` or `dataDir`, which has no effect, with its directory.
-pub(super) fn misspelt_data_dir(text: &str) -> Result<Option<(String, PathBuf)>> {
-    let is_misspelt = |key: &str| !key.eq_ignore_ascii_case("data-dir") && key.replace(['_', '-'], "").eq_ignore_ascii_case("datadir");
-    Ok(entries(text)?
-        .into_iter()
-        .find_map(|(key, value)| Some((format!("the key {key}"), value.as_str().filter(|_| is_misspelt(&key))?.into()))))
+fn misspelt_data_dir(key: &str, value: &Value) -> Option<(String, PathBuf)> {
+    let is_misspelt = !key.eq_ignore_ascii_case("data-dir") && key.replace(['_', '-'], "").eq_ignore_ascii_case("datadir");
+    Some((format!("the key {key}"), value.as_str().filter(|_| is_misspelt)?.into()))
 }
 
 /// Flattens a section to lower-case keys, with `outer.inner` for nested sections. [`DEPTH_MAX`] bounds the recursion.

@@ -30,7 +30,7 @@ use crate::api::methods;
 use crate::api::request_keys::RequestKeys;
 use crate::budget::memory::Account;
 use crate::error::{ApplyError, Error};
-use crate::member::{Health, Member};
+use crate::member::{Health, Member, WatchAccess};
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest,
@@ -62,6 +62,16 @@ pub(super) enum Identity {
     Client(Arc<RemoteCaller>),
 }
 
+impl Identity {
+    fn caller(&self, member: &Member) -> Caller {
+        match self {
+            Identity::Host => Caller::host(),
+            Identity::User(name) => Caller::user(&**name, member.auth().revision()),
+            Identity::Client(remote) => remote.current(member),
+        }
+    }
+}
+
 impl InProcess {
     fn api(&self) -> &Api {
         &self.anchored.api
@@ -72,11 +82,7 @@ impl InProcess {
     }
 
     fn caller(&self) -> Caller {
-        match &self.identity {
-            Identity::Host => Caller::host(),
-            Identity::User(name) => Caller::user(&**name, self.member().auth().revision()),
-            Identity::Client(remote) => remote.current(self.member()),
-        }
+        self.identity.caller(self.member())
     }
 
     /// Checks that the caller may delete a key, by this member's current users and roles. Retries if they change during the check.
@@ -303,6 +309,8 @@ member_changes! {
 pub(super) struct InProcessWatch {
     /// The watch's stream of events from the store (not a lease session). The member owns it, so that it ends with the member.
     session: Kept<Session>,
+    identity: Identity,
+    access: WatchAccess,
     health: watch::Receiver<Health>,
     /// Ticks when a progress notification is due, if notifications were requested.
     progress_ticks: Option<Interval>,
@@ -321,6 +329,7 @@ impl InProcessWatch {
         if member.is_quarantined() {
             return Err(ApplyError::Corrupt.into());
         }
+        let access = WatchAccess::new(member);
         let mut session = member.watch();
         // Count the watch and its events in `quorate top`.
         session.attribute_to(local.client_id(), &member.sampler);
@@ -339,12 +348,13 @@ impl InProcessWatch {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
-        Ok((InProcessWatch { session: Kept::new(&local.anchored, session), health: member.health(), progress_ticks }, revision))
+        let session = Kept::new(&local.anchored, session);
+        Ok((InProcessWatch { session, identity: local.identity.clone(), access, health: member.health(), progress_ticks }, revision))
     }
 
     /// The next message. It must not be called after the watch has ended. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchMessage> {
-        let InProcessWatch { session, health, progress_ticks } = self;
+        let InProcessWatch { session, identity, access, health, progress_ticks } = self;
         loop {
             let tick = async {
                 match progress_ticks {
@@ -355,7 +365,7 @@ impl InProcessWatch {
             tokio::select! {
                 biased;
                 _ = health.wait_for(|health| !matches!(health, Health::Running)) => return Err(Error::Stopped),
-                message = poll_fn(|cx| session.with(|member, session| poll_message(member, session, cx))?) => return message,
+                message = poll_fn(|cx| session.with(|member, session| poll_message(member, session, identity, access, cx))?) => return message,
                 () = tick => {}
             }
             session.with(|_, session| session.notify_progress())?;
@@ -374,12 +384,19 @@ impl InProcessWatch {
     }
 }
 
-fn poll_message(member: &Member, session: &mut Session, cx: &mut Context<'_>) -> Poll<Result<WatchMessage>> {
+fn poll_message(
+    member: &Member,
+    session: &mut Session,
+    identity: &Identity,
+    access: &mut WatchAccess,
+    cx: &mut Context<'_>,
+) -> Poll<Result<WatchMessage>> {
     let answer = session.poll_next(cx)?;
     // Poll first, and check for a quarantine afterwards. A quarantine wakes the waker that polling registers. In the opposite order, one
     // that began between the check and the poll could go unnoticed.
     if member.is_quarantined() {
         return Poll::Ready(Err(ApplyError::Corrupt.into()));
     }
+    access.check(member, session, || identity.caller(member))?;
     answer.map(|answer| message_of(answer, session.store()))
 }

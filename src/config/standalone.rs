@@ -54,6 +54,10 @@ impl StandaloneOptions {
         (!self.backup.dir.as_os_str().is_empty()).then_some(&self.backup)
     }
 
+    pub(crate) fn has_root_password(&self) -> bool {
+        self.root_password.is_some() || self.root_password_file.is_some()
+    }
+
     /// Checks the settings against each other, and against the server's.
     ///
     /// # Errors
@@ -63,7 +67,7 @@ impl StandaloneOptions {
         if self.is_auto && !(config.discovery.srv.is_empty() && config.discovery.endpoints.is_empty()) {
             return refuse("initial-cluster-state is auto, which does not work with discovery; name the members in initial-cluster");
         }
-        if self.resets_root_password && self.root_password.is_none() && self.root_password_file.is_none() {
+        if self.resets_root_password && !self.has_root_password() {
             return refuse("root-password-reset is set; it needs the new password in root-password or root-password-file");
         }
         if self.restores && !self.is_auto {

@@ -119,7 +119,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
     // A variable that is set but has yielded no key file can only be empty.
     for name in ["KV_BACKUP_KEY_FILE", "ETCD_BACKUP_KEY_FILE"] {
         if config.key_file.is_none() && std::env::var_os(name).is_some() {
-            tracing::warn!("{name} is empty, so it does not encrypt the backup");
+            return Err(Error::Config(format!("{name} is empty, so the backup would not be encrypted; set it, or unset it")));
         }
     }
 

@@ -6,11 +6,9 @@
 //! as long as the password stays the same. So the call survives the expiry of its token, but not a change that is meant to lock the user
 //! out.
 
-use bytes::Bytes;
-
 use crate::api::Credentials;
 use crate::member::Member;
-use crate::state::auth::Caller;
+use crate::state::auth::{Caller, Login};
 
 pub(in crate::client) struct RemoteCaller {
     pub credentials: Credentials,
@@ -18,28 +16,20 @@ pub(in crate::client) struct RemoteCaller {
     login: Option<Login>,
 }
 
-struct Login {
-    user: String,
-    /// The hash is salted, so it also differs if the user is deleted and added again.
-    password_hash: Bytes,
-}
-
 impl RemoteCaller {
     pub fn new(credentials: Credentials, member: &Member) -> RemoteCaller {
-        RemoteCaller { login: Login::of(&credentials, member), credentials }
+        RemoteCaller { login: login_of(&credentials, member), credentials }
     }
 
     /// The identity to use for the next request that the Lock or Election call makes to the member.
     pub fn current(&self, member: &Member) -> Caller {
         let presented = self.credentials.caller(member);
         let auth = member.auth();
-        let is_unchanged = |login: &&Login| auth.user(&login.user).is_some_and(|user| user.password == login.password_hash);
-
-        match (presented, self.login.as_ref().filter(is_unchanged)) {
+        match (presented, self.login.as_ref().and_then(|login| login.caller(&auth))) {
             // The token is still current. Its auth revision may even be higher than this member's, if another member has signed it.
             (Ok(caller), _) if caller.revision >= auth.revision() => caller,
             // The token has expired or is outdated, but the password is the same.
-            (_, Some(login)) => Caller::user(&login.user, auth.revision()),
+            (_, Some(caller)) => caller,
             // The password has changed, or the call never had a user. Leave it to the member to accept or reject the credentials as they
             // are.
             (presented, None) => presented.unwrap_or_else(|_| Caller::invalid()),
@@ -47,22 +37,15 @@ impl RemoteCaller {
     }
 }
 
-impl Login {
-    /// The user that the credentials identify now, with that user's password hash; `None` if they are invalid or outdated.
-    fn of(credentials: &Credentials, member: &Member) -> Option<Login> {
-        let mut outdated = None;
-        loop {
-            let caller = credentials.caller(member).ok()?;
-            let auth = member.auth();
-            if caller.revision >= auth.revision() {
-                return auth.user(&caller.user).map(|user| Login { password_hash: user.password.clone(), user: caller.user });
-            }
-
-            // The caller's auth revision is outdated. The users may just have changed between the two lookups above, so try again. If the
-            // next round yields the same outdated revision, the token itself predates a change.
-            if outdated.replace(caller.revision) == Some(caller.revision) {
-                return None;
-            }
+/// The user that the credentials identify now; `None` if they are invalid or outdated.
+fn login_of(credentials: &Credentials, member: &Member) -> Option<Login> {
+    let mut outdated = None;
+    loop {
+        let caller = credentials.caller(member).ok()?;
+        // The users may have changed between the two lookups. If the next round yields the same auth revision, they have not.
+        let login = Login::of(&caller, &member.auth());
+        if login.is_some() || outdated.replace(caller.revision) == Some(caller.revision) {
+            return login;
         }
     }
 }

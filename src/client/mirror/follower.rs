@@ -99,6 +99,13 @@ async fn keep_following(shared: &Arc<Shared>) {
         if is_too_large {
             shared.install(MirrorSource::TooLarge, Switch::Forced);
         }
+        // A copy that may no longer follow the store gets no event, so its watches would stay silent. They continue at the store.
+        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+            && let Some(copy) = shared.copy()
+        {
+            copy.retired.cancel();
+            shared.check_requested.notify_one();
+        }
         shared.set_error(outcome.err());
 
         let pause = if is_too_large { TOO_LARGE_PAUSE } else { backoff.next_jittered() };
