@@ -96,6 +96,7 @@ pub(crate) use peer_monitor::{drift_ms, wall_clock_ms};
 pub(crate) use refusals::{OTHER_DATA, REMOVED};
 pub(crate) use requests::RangeAnswer;
 pub(crate) use users::Unidentified;
+pub(crate) use watch_access::WatchAccess;
 
 mod admission;
 pub(crate) mod background;
@@ -140,6 +141,7 @@ mod tests;
 mod timeline;
 mod transfer;
 mod users;
+mod watch_access;
 mod write_memory;
 mod write_pacer;
 

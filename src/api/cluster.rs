@@ -47,7 +47,7 @@ impl Api {
     pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse> {
         // Only validates the URLs, so that a malformed one is reported before a missing permission.
         checked_urls(&request.peer_urls)?;
-        self.check_admin(caller)?;
+        self.confirm_admin(caller).await?;
         let id = self.member.membership.add(&request.peer_urls, request.is_learner).await?;
         let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();
@@ -55,7 +55,7 @@ impl Api {
     }
 
     pub async fn member_remove(&self, caller: &Caller, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
-        self.check_admin(caller)?;
+        self.confirm_admin(caller).await?;
         self.member.membership.remove(request.id).await?;
         let mut members = self.members();
         // If this member was itself removed, it may not have applied the change yet.
@@ -64,7 +64,7 @@ impl Api {
     }
 
     pub async fn member_update(&self, caller: &Caller, request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
-        self.check_admin(caller)?;
+        self.confirm_admin(caller).await?;
         self.member.membership.update(request.id, &request.peer_urls).await?;
         Ok(MemberUpdateResponse { header: Some(self.member.header(0)), members: self.members() })
     }
@@ -78,7 +78,7 @@ impl Api {
     }
 
     pub async fn member_promote(&self, caller: &Caller, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
-        self.check_admin(caller)?;
+        self.confirm_admin(caller).await?;
         self.member.membership.promote(request.id).await?;
         Ok(MemberPromoteResponse { header: Some(self.member.header(0)), members: self.members() })
     }

@@ -122,8 +122,7 @@ impl Api {
 
     /// Starts a backup in quorate's own format; see [`Backup::start`].
     pub async fn backup(&self, caller: &Caller, newest: bool) -> Result<Backup> {
-        self.check_admin(caller)?;
-        Backup::start(self.member.clone(), newest).await
+        self.as_current_admin(caller, Backup::start(self.member.clone(), newest)).await
     }
 
     pub(super) async fn snapshot(&self, caller: &Caller, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
@@ -137,7 +136,7 @@ impl Api {
         let newest = false;
         let mut backup = match is_backup {
             true => self.backup(caller, newest).await?,
-            false => Backup::start_for_etcd(self.member.clone(), self.members(), version.clone()).await?,
+            false => self.as_current_admin(caller, Backup::start_for_etcd(self.member.clone(), self.members(), version.clone())).await?,
         };
 
         // Read one chunk ahead, to know which chunk is the last.

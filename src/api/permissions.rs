@@ -23,7 +23,7 @@ use tonic::Status;
 
 use crate::error::{ApplyError, Result};
 use crate::member::{Member, Unidentified};
-use crate::state::auth::Caller;
+use crate::state::auth::{Caller, Login};
 
 use super::grpc::{Admission, Credentials};
 use super::methods::AUTHENTICATE;
@@ -79,15 +79,18 @@ pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> 
         Some(index) if !member.machine.is_auth_enabled() => Err(Unidentified::NotApplied(index)),
         _ => credentials.identify(member, false),
     };
-    match identified {
-        Ok(caller) => Ok(caller),
-        Err(Unidentified::InvalidToken) => Ok(Caller::invalid()),
-        // Verify on a blocking thread, because the current thread serves all clients, and a client that sends forged tokens could keep it
-        // busy.
+    // Verify on a blocking thread, because the current thread serves all clients, and a client that sends forged tokens could keep it busy.
+    let identified = match identified {
         Err(Unidentified::NotVerified) => {
             let verifying = member.clone();
-            Ok(member.blocking(move || credentials.identify(&verifying, true)).await?.unwrap_or_else(|_| Caller::invalid()))
+            let credentials = credentials.clone();
+            member.blocking(move || credentials.identify(&verifying, true)).await?
         }
+        identified => identified,
+    };
+    match identified {
+        Ok(caller) => Ok(caller),
+        Err(Unidentified::InvalidToken | Unidentified::NotVerified) => Ok(Caller::invalid()),
         Err(Unidentified::NotApplied(index)) => {
             let token = credentials.token.as_ref().map(|token| token.as_bytes());
             member.users.identify_later(token, credentials.common_name(), index).await
@@ -126,6 +129,20 @@ impl Credentials {
 impl Api {
     pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ApplyError> {
         self.member.auth().check_admin(caller)
+    }
+
+    /// As [`check_admin`](Self::check_admin), and again after `catch_up`, because this member may have missed a change of the password.
+    pub(super) async fn as_current_admin<T>(&self, caller: &Caller, catch_up: impl Future<Output = Result<T>>) -> Result<T> {
+        let login = Login::of_user(&caller.user, &self.member.auth());
+        self.check_admin(caller)?;
+        let outcome = catch_up.await?;
+        login.map_or(Ok(()), |login| login.check_admin(&self.member.auth()))?;
+        Ok(outcome)
+    }
+
+    /// Checks that the caller may manage the cluster by the newest users, which takes a quorum.
+    pub(super) async fn confirm_admin(&self, caller: &Caller) -> Result<()> {
+        self.as_current_admin(caller, async { if caller.user.is_empty() { Ok(()) } else { self.member.reads.barrier().await } }).await
     }
 
     pub(super) fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {

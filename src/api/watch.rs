@@ -24,10 +24,11 @@ use tonic::Status;
 
 use crate::budget::memory::Account;
 use crate::error::{ApplyError, Error, Outage};
-use crate::member::Member;
+use crate::member::{Member, WatchAccess};
 use crate::net::tls::ClientCertificate;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
+use crate::state::auth::Login;
 use crate::state::mvcc::watch::{Session, WatchAnswer, encode_answer};
 
 use super::grpc::{Admission, Credentials, OpenedStream, Replies, Requests, begin_message};
@@ -176,6 +177,9 @@ pub(crate) struct WatchStream {
     large: Option<BoxStream<'static, Result<Output, Error>>>,
     /// The client's credentials, which are checked each time a watch is created.
     credentials: Credentials,
+    /// The user that has created the watches; `None` if they were created without a login.
+    login: Option<Login>,
+    access: WatchAccess,
     /// The request stream; `None` once the client has closed its side.
     requests: Option<Requests<WatchRequest>>,
     progress_interval: Duration,
@@ -197,6 +201,8 @@ impl WatchStream {
             large: None,
             member: api.member.clone(),
             credentials: opened.credentials,
+            login: None,
+            access: WatchAccess::new(&api.member),
             requests: Some(opened.requests),
             progress_interval: api.info.watch_progress_interval,
             progress: None,
@@ -210,6 +216,7 @@ impl WatchStream {
                 if let Ok(caller) = &caller {
                     // Let `quorate top` report the session's watches and events under this client.
                     self.session.attribute_to(self.credentials.client(caller), &self.member.sampler);
+                    self.login = Login::of(caller, &self.member.auth()).or(self.login.take());
                 }
                 self.member.create_watch(&mut self.session, caller, &create);
                 if self.progress.is_none() && create.progress_notify {
@@ -332,7 +339,10 @@ impl WatchStream {
             self.session.notify_progress();
         }
 
-        if let Poll::Ready(answer) = self.session.poll_next(cx) {
+        let answer = self.session.poll_next(cx);
+        let caller = || self.login.as_ref().and_then(|login| login.caller(&self.member.auth())).unwrap_or_default();
+        self.access.check(&self.member, &self.session, caller).map_err(|_| status(WatchAccess::ended()))?;
+        if let Poll::Ready(answer) = answer {
             return Poll::Ready(answer.and_then(|answer| self.encode(answer)).map_err(status));
         }
         // Check again for a corrupt state, now that the session has registered the waker. A quarantine that began since the first check

@@ -38,7 +38,7 @@ pub(crate) enum Unidentified {
     InvalidToken,
     /// The token has a signature that has not been verified yet.
     NotVerified,
-    /// This member has not applied the log up to the token's login, which has this log index.
+    /// This member has not applied the log up to the token's login, which has this log index; 0 for a signed token.
     NotApplied(u64),
 }
 
@@ -92,7 +92,12 @@ impl Users {
                 // `remembered` answers from the results of earlier verifications, and fails if it has none for this token.
                 let claims =
                     if can_wait { jwt.verify(token, now) } else { jwt.remembered(token, now).map_err(|_| Unidentified::NotVerified)? };
-                claims.map(|claims| Caller::user(claims.user, claims.revision)).ok_or(Unidentified::InvalidToken)
+                match claims.ok_or(Unidentified::InvalidToken)? {
+                    claims if claims.fit(&read(&self.ctx.machine.auth)) => Ok(Caller::user(claims.user, claims.revision)),
+                    // The user or the password may be newer than this member's state.
+                    claims if claims.revision > revision => Err(Unidentified::NotApplied(0)),
+                    _ => Err(Unidentified::InvalidToken),
+                }
             }
             // Tokens are disabled, so users authenticate only by certificate.
             TokenProvider::Nothing => Err(Unidentified::InvalidToken),
@@ -176,16 +181,20 @@ impl Users {
             let revision = self.check_password(&name, &password).await?;
             // Retry if the users changed during the check: the password may differ now, and a signed token would carry a stale auth
             // revision.
-            if read(&self.ctx.machine.auth).revision() != revision {
-                continue;
-            }
+            let tag = {
+                let auth = read(&self.ctx.machine.auth);
+                if auth.revision() != revision {
+                    continue;
+                }
+                auth.password_tag(&name)
+            };
 
             match &*self.ctx.options.users.tokens {
                 // Signing can take milliseconds, too long for this thread.
                 TokenProvider::Jwt(jwt) => {
                     let jwt = jwt.clone();
                     let now = SystemTime::now() + self.ctx.machine.skipped();
-                    return self.ctx.blocking(move || jwt.sign(&name, revision, now)).await?;
+                    return self.ctx.blocking(move || jwt.sign(&name, revision, tag, now)).await?;
                 }
                 TokenProvider::Nothing => return Err(ApplyError::AuthFailed.into()),
                 TokenProvider::Simple { .. } => {}
@@ -194,7 +203,7 @@ impl Users {
             // A simple token is `LETTERS.INDEX`: random letters, and the log index of this login. The log gets only the letters' hash.
             let letters = tokens::random_letters(environment::random);
             let hash = tokens::hash(&letters);
-            let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
+            let login = internal::Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
             // The user has no token yet, so the member proposes the login on its own behalf.
             match self.propose(Caller::host(), Command::Login(login)).await {
                 // Every member that has applied this entry knows the token. If the token is already gone here, the user has been changed
@@ -236,6 +245,7 @@ impl Users {
     /// etcd's errors; `FailedPrecondition` naming a member that does not support users or does not respond.
     pub async fn change(&self, caller: Caller, mut change: Change) -> Result<()> {
         // Permissions are checked again in apply. This check keeps unauthorized callers from spending time on password hashing.
+        let login = Login::of_user(&caller.user, &read(&self.ctx.machine.auth));
         self.check(|auth| auth.check_admin(&caller)).await?;
         if matches!(change, Change::Enable(_)) && self.ctx.controls.is_embedded() {
             let message = "etcdserver: authentication cannot be enabled in the embedded mode, whose nodes have no users".into();

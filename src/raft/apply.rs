@@ -277,7 +277,7 @@ impl StateMachine {
     fn change_users(&self, change: &Change) -> Result<Reply> {
         let mut auth = write(&self.auth);
         let stored = auth.change(change)?;
-        self.is_auth_enabled.store(auth.is_enabled(), Ordering::Release);
+        self.announce_users(&auth);
         // Revoke under the lock, so that no thread sees the changed users and still accepts a revoked token. `None` revokes all tokens.
         match change {
             Change::Disable(_) => self.tokens.revoke(None),

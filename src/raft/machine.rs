@@ -78,7 +78,11 @@ pub(crate) struct StateMachine {
     /// Users and roles. They are updated before `applied` advances.
     pub auth: RwLock<AuthStore>,
     /// A copy of the enabled flag, so that requests can skip the lock while authentication is disabled.
-    pub(super) is_auth_enabled: AtomicBool,
+    is_auth_enabled: AtomicBool,
+    /// Notified when the users or the peer key change.
+    pub users_changed: Notify,
+    /// See [`auth_changes`](Self::auth_changes).
+    auth_changes: AtomicU64,
     /// The logins applied since startup.
     pub tokens: SimpleTokens,
     /// The members' published attributes, and the removed ids. They are updated before `applied` advances.
@@ -185,6 +189,8 @@ impl StateMachine {
             alarms: Mutex::new(alarms),
             alarms_changed: Notify::new(),
             is_auth_enabled: AtomicBool::new(auth.is_enabled()),
+            users_changed: Notify::new(),
+            auth_changes: AtomicU64::new(0),
             auth: RwLock::new(auth),
             tokens: SimpleTokens::default(),
             members: Mutex::new(members),
@@ -214,6 +220,18 @@ impl StateMachine {
     /// Whether authentication is enabled.
     pub fn is_auth_enabled(&self) -> bool {
         self.is_auth_enabled.load(Ordering::Acquire)
+    }
+
+    /// A number that rises with each change of the users, before any later write is applied. The change also wakes every watch stream.
+    pub fn auth_changes(&self) -> u64 {
+        self.auth_changes.load(Ordering::Acquire)
+    }
+
+    /// Call this with the lock of the users, after they have changed.
+    pub(super) fn announce_users(&self, auth: &AuthStore) {
+        self.is_auth_enabled.store(auth.is_enabled(), Ordering::Release);
+        self.auth_changes.fetch_add(1, Ordering::AcqRel);
+        self.users_changed.notify_one();
     }
 
     /// Runs a permission check, if authentication is enabled.
@@ -251,7 +269,7 @@ impl StateMachine {
         *lock(&self.alarms) = alarms;
         self.alarms_changed.notify_one();
         *users = auth;
-        self.is_auth_enabled.store(users.is_enabled(), Ordering::Release);
+        self.announce_users(&users);
         // Revoke all tokens, because passwords may have changed in the entries that the snapshot skips.
         self.tokens.revoke(None);
         *lock(&self.members) = members;

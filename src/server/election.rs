@@ -20,7 +20,8 @@ use tonic::Code;
 
 use crate::api::Responses;
 use crate::client::{Client, QueueCalls};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::member::WatchAccess;
 use crate::proto::EncodedKv;
 use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse, ResignRequest,
@@ -69,10 +70,11 @@ pub(super) async fn leader(client: Client, request: LeaderRequest) -> Result<Lea
 /// Streams the current leader's value, each value that it proclaims later, and the values of all later leaders.
 pub(super) async fn observe(client: Client, request: LeaderRequest) -> Result<Responses<LeaderResponse>> {
     let observer = client.observe(request.name);
-    let responses = try_unfold((client, observer), |(client, mut observer)| async move {
-        let (leader, revision) = client.while_serving(observer.next_at()).await?;
+    let responses = try_unfold((client, observer, false), |(client, mut observer, has_sent)| async move {
+        let ended = |error: Error| if has_sent && error.kind() == ErrorKind::PermissionDenied { WatchAccess::ended() } else { error };
+        let (leader, revision) = client.while_serving(observer.next_at()).await.map_err(ended)?;
         let response = LeaderResponse { header: client.header(revision), kv: Some(EncodedKv::encode(&leader)) };
-        Ok(Some((response, (client, observer))))
+        Ok(Some((response, (client, observer, true))))
     });
     Ok(responses.boxed())
 }

@@ -23,12 +23,14 @@
 //! - Each change to users or roles increments the auth revision. Once that revision is newer than a caller's, the caller must present its
 //!   credentials again before it can read or write keys. Operations that require the role `root` check only the user name and ignore the
 //!   revision, as in etcd.
-//! - The log contains neither passwords nor tokens, only a password's bcrypt hash and a token's SHA-256.
+//! - A token is invalid once its user is deleted or has another password, and an open watch ends before it shows a later write.
+//! - The log contains neither passwords nor tokens, only a password's bcrypt hash and a token's SHA-256. It does contain the peer key.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::store::AuthStore;
 use crate::config::{Config, TokenSetting};
 use crate::error::{ApplyError, Result};
 pub(crate) use crate::proto::internal::Caller;
@@ -76,6 +78,40 @@ impl TokenProvider {
         }
     }
 }
+
+/// A user whose credentials were valid when a long-lived call began. The call outlasts the token, but not a change that is meant to lock
+/// the user out.
+pub(crate) struct Login {
+    user: String,
+    password: PasswordTag,
+}
+
+impl Login {
+    /// `None` if the caller is no user, or if the users have changed since its credentials were checked.
+    pub fn of(caller: &Caller, auth: &AuthStore) -> Option<Login> {
+        Login::of_user(&caller.user, auth).filter(|_| caller.revision >= auth.revision())
+    }
+
+    pub fn of_user(name: &str, auth: &AuthStore) -> Option<Login> {
+        Some(Login { user: name.to_owned(), password: auth.password_tag(name)? })
+    }
+
+    /// The user with its current permissions; `None` if it was deleted, or has another password.
+    pub fn caller(&self, auth: &AuthStore) -> Option<Caller> {
+        (auth.password_tag(&self.user) == Some(self.password)).then(|| Caller::user(&self.user, auth.revision()))
+    }
+
+    /// # Errors
+    /// `InvalidAuthToken` if the user was locked out; `PermissionDenied` if it lacks the role `root`.
+    pub fn check_admin(&self, auth: &AuthStore) -> Result<(), ApplyError> {
+        auth.check_admin(&self.caller(auth).ok_or(ApplyError::InvalidAuthToken)?)
+    }
+}
+
+/// A digest of a password's hash. The hash has a secret salt, so the tag tells nothing about the password, and differs if the user is
+/// deleted and added again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PasswordTag(u64);
 
 /// The sentinel auth revision that marks a caller whose token is invalid.
 const INVALID: u64 = u64::MAX;

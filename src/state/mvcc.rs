@@ -155,6 +155,15 @@ impl KeyRange {
         })
     }
 
+    /// The inverse of [`new`](Self::new).
+    fn fields(&self) -> (&[u8], &[u8]) {
+        match self {
+            KeyRange::Key(key) => (key, &[]),
+            KeyRange::Span(start, end) => (start, end),
+            KeyRange::From(start) => (start, &[0]),
+        }
+    }
+
     pub fn start(&self) -> &Bytes {
         match self {
             KeyRange::Key(key) | KeyRange::Span(key, _) | KeyRange::From(key) => key,

@@ -5,7 +5,7 @@ use quorate::proto::authpb::{Permission, permission};
 use quorate::testing::{TestCluster, TestOptions};
 use quorate::{ApplyError, Client, Error, ErrorKind, Server};
 
-use crate::{login, remote, url, with_client_port};
+use crate::{login, remote, start_member, url, with_client_port, within};
 
 /// Adds a user with one role that has `permissions`. `name` is used as the user name, the password and the role name.
 pub async fn add_user(client: &Client, name: &str, permissions: impl IntoIterator<Item = Permission>) {
@@ -65,6 +65,25 @@ async fn users_and_roles_are_managed_in_process_and_remotely() {
         check_users(&root, &alice).await;
         server.shutdown().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn watch_of_a_user_in_the_host_ends_with_its_permission() {
+    let (_dir, server) = start_member(with_client_port).await;
+    let (host, volumes) = (server.client(), Permission::prefix("volumes/"));
+    add_user(&host, "root", []).await;
+    add_user(&host, "alice", [volumes.clone()]).await;
+    host.auth_enable().await.unwrap();
+    let mut watchers = [host.as_user("alice").unwrap(), host.clone()].map(|client| client.key("volumes/a").watch().unwrap());
+    for watcher in &mut watchers {
+        within(watcher.started()).await.unwrap();
+    }
+
+    host.role_revoke_permission("alice", volumes).await.unwrap();
+    host.key("volumes/a").put("1").await.unwrap();
+    assert_eq!(within(watchers[0].next()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert!(within(watchers[1].next()).await.unwrap().is_some());
+    server.shutdown().await.unwrap();
 }
 
 #[tokio::test]

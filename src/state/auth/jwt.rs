@@ -5,8 +5,9 @@
 //! {"alg":"RS256","typ":"JWT"} . {"exp":1700000600,"revision":7,"username":"alice"} . signature      each part in base64
 //! ```
 //!
-//! Options, key files and claims match etcd's: a token from an etcd with the same keys is valid here, and vice versa. Signatures ([`key`])
-//! use the crate `ring`, or `p521` for ES512. Both come with the feature `tls`, so JWT requires that feature.
+//! Options, key files and claims match etcd's: a token from an etcd with the same keys is valid here, and vice versa. One further claim,
+//! which etcd ignores, has the [`PasswordTag`] of the login. Signatures ([`key`]) use the crate `ring`, or `p521` for ES512. Both come with
+//! the feature `tls`, so JWT requires that feature.
 //!
 //! A verified token is cached until it expires, because every request carries a token. A cache lookup takes microseconds, whereas a
 //! signature check can take milliseconds.
@@ -17,7 +18,8 @@
 //! - Tokens never appear in errors or logs.
 //!
 //! # Caveats
-//! - A token without `exp`, which another program may issue, never expires, as in etcd.
+//! - A token without `exp`, which another program may issue, never expires, as in etcd. One without the tag outlasts a change of its
+//!   user's password, but then gives access to no key.
 
 use std::fmt::{Debug, Formatter};
 use std::time::{Duration, SystemTime};
@@ -27,7 +29,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use tonic::Code;
 
+use super::PasswordTag;
 use super::password::{Digest, Recent};
+use super::store::AuthStore;
 use crate::config::JwtOptions;
 use crate::error::{Error, Result};
 use crate::util::unix_time;
@@ -39,6 +43,8 @@ mod key;
 mod key;
 
 use key::Key;
+
+const PASSWORD_CLAIM: &str = "quorate_password_tag";
 
 /// Maximum token size. A cache lookup takes up to a millisecond at this size.
 const TOKEN_BYTES_MAX: usize = 1 << 20;
@@ -66,6 +72,7 @@ pub(crate) struct Claims {
     pub user: String,
     /// The auth revision when the token was issued.
     pub revision: u64,
+    pub password: Option<PasswordTag>,
     /// When the token expires. For a token without `exp`, this is only the time at which it must be verified again.
     pub expires: SystemTime,
 }
@@ -91,10 +98,13 @@ impl JwtTokens {
     ///
     /// # Errors
     /// `Refused`, with etcd's message, if only a public key is configured. A public key can verify tokens but cannot sign them.
-    pub fn sign(&self, user: &str, revision: u64, now: SystemTime) -> Result<String> {
+    pub fn sign(&self, user: &str, revision: u64, password: Option<PasswordTag>, now: SystemTime) -> Result<String> {
         let expires = unix_time::since_epoch(now).saturating_add(self.ttl).as_secs();
         let header = json!({ "alg": self.key.method(), "typ": "JWT" });
-        let claims = json!({ "exp": expires, "revision": revision, "username": user });
+        let mut claims = json!({ "exp": expires, "revision": revision, "username": user });
+        if let Some(PasswordTag(tag)) = password {
+            claims[PASSWORD_CLAIM] = format!("{tag:x}").into();
+        }
         let mut token = format!("{}.{}", encoded(header.to_string()), encoded(claims.to_string()));
         let Some(signature) = self.key.sign(token.as_bytes())? else {
             let message = "auth: token signing attempted with verify-only key".into();
@@ -162,9 +172,18 @@ impl Claims {
             Some(begin) => time(begin)? <= now,
             None => true,
         };
-        let claims =
-            Claims { user: claims.get("username")?.as_str()?.to_owned(), revision: truncate_to_u64(claims.get("revision")?)?, expires };
-        (is_active && now < expires).then_some(claims)
+        let password = match claims.get(PASSWORD_CLAIM) {
+            Some(tag) => Some(PasswordTag(u64::from_str_radix(tag.as_str()?, 16).ok()?)),
+            None => None,
+        };
+        let user = claims.get("username")?.as_str()?.to_owned();
+        let revision = truncate_to_u64(claims.get("revision")?)?;
+        (is_active && now < expires).then_some(Claims { user, revision, password, expires })
+    }
+
+    /// Whether the user exists, with the password of the login.
+    pub fn fit(&self, auth: &AuthStore) -> bool {
+        auth.password_tag(&self.user).is_some_and(|current| self.password.is_none_or(|tag| tag == current))
     }
 }
 

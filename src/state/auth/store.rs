@@ -16,9 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
+use sha2::{Digest, Sha256};
 
-use super::Caller;
 use super::keys::{KeySet, KeySpan, Union};
+use super::{Caller, PasswordTag};
 use crate::error::ApplyError;
 use crate::proto::authpb::permission::Type as PermissionType;
 use crate::proto::authpb::{Permission, Role, User};
@@ -488,14 +489,14 @@ impl AuthStore {
     /// Checks that the caller is authenticated, as any user.
     ///
     /// # Errors
-    /// `InvalidAuthToken`; `UserEmpty` if the caller has sent no credentials.
+    /// `InvalidAuthToken`; `UserEmpty` if the caller has sent no credentials; `PermissionDenied` if they name no existing user.
     pub fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {
         if self.is_open_to(caller) {
             return Ok(());
         }
         caller.check_token()?;
         // `check_token` has refused a caller with an invalid token. The default caller is one that has sent no credentials.
-        if *caller == Caller::default() { Err(ApplyError::UserEmpty) } else { Ok(()) }
+        if *caller == Caller::default() { Err(ApplyError::UserEmpty) } else { permitted(self.users.contains_key(&caller.user)) }
     }
 
     /// Checks that the caller may manage the cluster, which requires the role `root`.
@@ -549,6 +550,14 @@ impl AuthStore {
     /// `InvalidAuthToken`, `UserEmpty`, `AuthOldRevision`, `PermissionDenied`.
     pub fn check_range(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {
         permitted(self.keys_of(caller, Access::Read)?.is_none_or(|keys| keys.covers(key, range_end)))
+    }
+
+    /// As [`check_range`](Self::check_range), for many pairs of `key` and `range_end`.
+    ///
+    /// # Errors
+    /// As [`check_range`](Self::check_range).
+    pub fn check_ranges<'a>(&self, caller: &Caller, mut ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<(), ApplyError> {
+        permitted(self.keys_of(caller, Access::Read)?.is_none_or(|keys| ranges.all(|(key, range_end)| keys.covers(key, range_end))))
     }
 
     fn check_write(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {

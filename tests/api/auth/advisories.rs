@@ -343,19 +343,19 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
     }
 }
 
-/// A watch is authorized once, at creation. Later create requests on the same stream are authorized separately.
+/// Each create request on a stream is authorized separately.
 #[tokio::test]
 async fn stream_opened_before_auth_cannot_create_watches() {
     for member in Connected::start_each(&[CHEAP]).await {
         let mut stream = UserStream::open(&User::nobody(&member.channel));
-        assert!(!stream.create(WatchCreateRequest::key("a")).await.unwrap().canceled);
-        let root = member.enable().await;
+        // A refused watch shows that the stream is open. An accepted one would end it at the change: see `revocation`.
+        let backwards = WatchCreateRequest { range_end: "a".into(), ..WatchCreateRequest::key("b") };
+        assert!(stream.create(backwards).await.unwrap().canceled);
+        member.enable().await;
         for key in ["a", "b"] {
             let created = stream.create(WatchCreateRequest::key(key)).await.unwrap();
             assert!(created.canceled && created.cancel_reason.ends_with(NO_USER), "{created:?}");
         }
-        let revision = root.put("a", "seen").await.unwrap().header.unwrap().revision;
-        assert!(stream.events(revision).await.contains("seen"));
     }
 }
 

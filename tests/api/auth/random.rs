@@ -1,5 +1,8 @@
 //! Sends random requests from random users to etcd and to the member under test, as `differential.rs` does. The same environment
 //! variables apply.
+//!
+//! The member differs from etcd on purpose in two ways. It ends a stream that has lost its access, which both sides then open again. And a
+//! signed token is invalid once its user's password has changed, so it is compared with an invalid token at etcd.
 
 use harness::Kind;
 use harness::build::{everything, put};
@@ -7,7 +10,7 @@ use harness::generate::{KEYS, Known, LEASES, Op, STREAMS};
 use harness::pb::*;
 
 use crate::auth::CHEAP;
-use crate::auth::requests::{Accounts, QUEUES, ROOT, Requests, SESSIONS, Step, Who, changes_accounts, root};
+use crate::auth::requests::{Accounts, HASHED, QUEUES, ROOT, Requests, SESSIONS, Step, Who, changes_accounts, root};
 use crate::auth::side::Side;
 use crate::is_old;
 use crate::seeds::{FILLER, Report, Tally, run_seeds, track};
@@ -44,6 +47,11 @@ impl Pair {
         }
         if !expected.starts_with("ERROR") {
             self.accounts.note(step);
+            if let Some(user) = self.locked_out_by(step) {
+                self.reference.spoil_tokens(|login| login.name == user);
+                // The same hash may be set again, and a token of that password then stays valid.
+                self.subject.spoil_tokens(|login| login.name == user && login.password == HASHED.0);
+            }
             // The change may have invalidated root's token.
             if changes_accounts(step) && self.accounts.is_enabled {
                 tokio::join!(self.reference.log_in_root(), self.subject.log_in_root());
@@ -67,8 +75,11 @@ impl Pair {
         }
         let who = if self.accounts.is_old && is_new(&step) { ROOT } else { who };
         let answer = self.send(who, &step).await;
-        if self.accounts.has_revisions && changes_accounts(&step) && !answer.starts_with("ERROR") {
-            self.renew().await;
+        if changes_accounts(&step) && !answer.starts_with("ERROR") {
+            self.reopen_streams_after(&step).await;
+            if self.accounts.has_revisions {
+                self.renew().await;
+            }
         }
         match step {
             Step::Data(op) => track(&mut self.known, op, &answer),
@@ -90,12 +101,43 @@ impl Pair {
         }
     }
 
+    /// The user whose signed tokens a successful step ends.
+    fn locked_out_by<'a>(&self, step: &'a Step) -> Option<&'a str> {
+        match step {
+            Step::UserDelete(request) if self.accounts.has_revisions => Some(&request.name),
+            Step::ChangePassword(request) if self.accounts.has_revisions => Some(&request.name),
+            _ => None,
+        }
+    }
+
+    /// Compares all events so far, except on the streams that a successful change has ended, and opens those again.
+    async fn reopen_streams_after(&mut self, step: &Step) {
+        if matches!(step, Step::Disable | Step::UserAdd(_) | Step::RoleAdd(_) | Step::GrantRole(_)) {
+            return;
+        }
+        self.compare_events(Side::has_lost_access).await;
+        for stream in 0..STREAMS {
+            if self.subject.has_lost_access(stream) || self.locked_out_by(step).is_some_and(|user| self.subject.is_stream_of(stream, user))
+            {
+                let answer = self.data(ROOT, Op::Reopen(stream)).await;
+                track(&mut self.known, Op::Reopen(stream), &answer);
+            }
+        }
+    }
+
     /// Compares all events so far.
     async fn barrier(&mut self) {
+        self.compare_events(|_, _| false).await;
+    }
+
+    async fn compare_events(&mut self, is_exempt: fn(&Side, usize) -> bool) {
         // Write a new revision, so that a progress notification at that revision is newer than every watch.
         self.data(ROOT, Op::Put(put(FILLER, ""))).await;
         let revision = self.known.revision;
         let (expected, found) = tokio::join!(self.reference.events(revision), self.subject.events(revision));
+        let [expected, found] = [expected, found].map(|streams| {
+            (0..).zip(streams).filter(|(at, _)| !is_exempt(&self.subject, *at)).map(|(_, events)| events).collect::<String>()
+        });
         self.report.compare((&self.known, &self.accounts), format!("all events up to revision {revision}"), &expected, &found);
         self.report.add("events", expected.matches("prev: ").count());
     }
@@ -144,6 +186,7 @@ impl Pair {
         self.send(ROOT, &Step::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })).await;
         let enabled = self.send(ROOT, &Step::Enable).await;
         assert!(enabled.starts_with("DONE"), "{enabled}");
+        self.reopen_streams_after(&Step::Enable).await;
     }
 }
 

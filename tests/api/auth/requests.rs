@@ -15,7 +15,7 @@ use rand::prelude::*;
 use rand::rngs::StdRng;
 
 /// A bcrypt hash of `hashed`, in base64.
-const HASHED: (&str, &str) = ("hashed", "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXUzNjlMWWpKbGVnUWVHRDBDV3NqczU4ZkFTZVBLaldx");
+pub const HASHED: (&str, &str) = ("hashed", "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXUzNjlMWWpKbGVnUWVHRDBDV3NqczU4ZkFTZVBLaldx");
 
 /// Names of locks and elections; none is a prefix of another key.
 pub const QUEUES: [&str; 2] = ["queue", "ranks"];

@@ -1,7 +1,5 @@
 //! One of the two members under comparison, with its users' tokens and streams.
 
-use std::fmt::Write;
-
 use harness::generate::{LONG_TTL, Op, STREAMS};
 use harness::pb::*;
 use harness::render::{self, outcome};
@@ -19,42 +17,67 @@ use crate::seeds;
 /// An ID that belongs to no member.
 const NO_MEMBER: u64 = 99;
 
+struct Issued {
+    token: String,
+    login: AuthenticateRequest,
+}
+
 pub struct Side {
     pub process: Member,
     channel: Channel,
     /// The newest token of each session, and the one before it.
-    tokens: [[Option<String>; 2]; SESSIONS],
+    tokens: [[Option<Issued>; 2]; SESSIONS],
     streams: Vec<UserStream>,
+    /// The name of the user whose token has opened each stream.
+    stream_users: [Option<String>; STREAMS],
 }
 
 impl Side {
     pub async fn start(kind: Kind, flags: &[&str]) -> Side {
         let process = Member::start(kind, flags).await;
         let channel = process.clients().await.channel;
-        let mut side = Side { process, channel, tokens: Default::default(), streams: Vec::new() };
+        let mut side = Side { process, channel, tokens: Default::default(), streams: Vec::new(), stream_users: Default::default() };
         side.open_streams();
         side
     }
 
     fn open_streams(&mut self) {
         self.streams = (0..STREAMS).map(|_| UserStream::open(&self.user(Who::Nobody))).collect();
+        self.stream_users = Default::default();
+    }
+
+    fn issued(&self, who: Who) -> Option<&Issued> {
+        match who {
+            Who::Session(at) => self.tokens[at][0].as_ref(),
+            Who::Earlier(at) => self.tokens[at][1].as_ref(),
+            Who::Nobody | Who::False(_) => None,
+        }
+    }
+
+    /// Replaces the tokens of these logins by an invalid one.
+    pub fn spoil_tokens(&mut self, is_meant: impl Fn(&AuthenticateRequest) -> bool) {
+        self.tokens.iter_mut().flatten().flatten().filter(|issued| is_meant(&issued.login)).for_each(|issued| issued.token = "x".into());
+    }
+
+    pub fn is_stream_of(&self, stream: usize, user: &str) -> bool {
+        self.stream_users[stream].as_deref() == Some(user)
+    }
+
+    /// Whether the member has ended a stream for a change of the users.
+    pub fn has_lost_access(&self, stream: usize) -> bool {
+        matches!(&self.streams[stream].stream.ended, Some(Some(status)) if status.message().contains("may no longer watch"))
     }
 
     pub fn user(&self, who: Who) -> User {
-        let token = match who {
-            Who::Nobody => None,
-            Who::Session(at) => self.tokens[at][0].as_deref(),
-            Who::Earlier(at) => self.tokens[at][1].as_deref(),
-            Who::False(text) => Some(text),
-        };
+        let token = if let Who::False(text) = who { Some(text) } else { self.issued(who).map(|issued| &*issued.token) };
         User::new(&self.channel, token.map_or_else(Token::default, Token::new))
     }
 
     async fn log_in(&mut self, who: Who, session: usize, request: AuthenticateRequest) -> String {
-        let answer = self.user(who).auth().authenticate(request).await;
+        let answer = self.user(who).auth().authenticate(request.clone()).await;
         if let Ok(answer) = &answer {
             let [newest, earlier] = &mut self.tokens[session];
-            *earlier = newest.replace(answer.get_ref().token.clone());
+            *earlier = newest.replace(Issued { token: answer.get_ref().token.clone(), login: request });
         }
         print::authenticate(&answer)
     }
@@ -99,14 +122,15 @@ impl Side {
             Step::RoleDelete(r) => outcome(auth.role_delete(r).await, |a| print::done(&a.header)),
             Step::GrantPermission(r) => outcome(auth.role_grant_permission(r).await, |a| print::done(&a.header)),
             Step::RevokePermission(r) => outcome(auth.role_revoke_permission(r).await, |a| print::done(&a.header)),
-            Step::Data(op) => self.data(user, op).await,
+            Step::Data(op) => self.data(who, op).await,
             Step::Lock(name, lease) => self.lock(&user, name, lease).await,
             Step::Elect(name, lease) => self.elect(&user, name, lease).await,
             other => self.operate(&user, &other).await,
         }
     }
 
-    async fn data(&mut self, user: User, op: Op) -> String {
+    async fn data(&mut self, who: Who, op: Op) -> String {
+        let user = self.user(who);
         match op {
             Op::TimeToLive(r) => outcome(user.lease().lease_time_to_live(r).await, |a| {
                 // Hide the time that has elapsed since the grant.
@@ -124,17 +148,18 @@ impl Side {
             }
             Op::Reopen(stream) => {
                 self.streams[stream] = UserStream::open(&user);
+                self.stream_users[stream] = self.issued(who).map(|issued| issued.login.name.clone());
                 "REOPENED".into()
             }
             other => seeds::send(&user, &self.process.name, other).await,
         }
     }
 
-    /// Waits for all events up to `revision`, and prints them by stream and watch.
-    pub async fn events(&mut self, revision: i64) -> String {
-        let mut out = String::new();
+    /// Waits for all events up to `revision`, and prints those of each stream by watch.
+    pub async fn events(&mut self, revision: i64) -> Vec<String> {
+        let mut out = Vec::new();
         for (at, stream) in self.streams.iter_mut().enumerate() {
-            let _ = write!(out, "stream {at}\n{}", stream.events(revision).await);
+            out.push(format!("stream {at}\n{}", stream.events(revision).await));
         }
         out
     }

@@ -43,7 +43,7 @@ fn token(method: &str) -> &'static str {
 }
 
 fn jurgen() -> Option<Claims> {
-    Some(Claims { user: "jürgen".into(), revision: 7, expires: at(EXPIRES) })
+    Some(Claims { user: "jürgen".into(), revision: 7, password: None, expires: at(EXPIRES) })
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn tokens_are_interchangeable_with_etcd() {
             assert_eq!(tokens.verify(token, at(EXPIRES - 1)), jurgen(), "{method}");
             assert_eq!(tokens.verify(token, at(EXPIRES)), None, "{method}");
         }
-        let ours = tokens.sign("jürgen", 7, at(EXPIRES - 300)).unwrap();
+        let ours = tokens.sign("jürgen", 7, None, at(EXPIRES - 300)).unwrap();
         let is_random = method.starts_with("PS") || method.starts_with("ES");
         assert!(ours == token || is_random, "{method}: {ours}");
         assert_eq!(ours.rsplit_once('.').unwrap().0, token.rsplit_once('.').unwrap().0);
@@ -77,19 +77,19 @@ fn etcd_key_formats_are_accepted() {
         for public in public.split(' ') {
             let only = open(&format!("{method},pub-key={public}")).unwrap();
             assert_eq!(only.verify(token(method), at(0)), jurgen(), "{public}");
-            let refused = only.sign("jürgen", 7, at(0)).unwrap_err();
+            let refused = only.sign("jürgen", 7, None, at(0)).unwrap_err();
             assert!(
                 matches!(refused, Error::Refused { code: 2, message } if message == "auth: token signing attempted with verify-only key")
             );
             for private in private.split(' ') {
                 let both = open(&format!("{method},pub-key={public},priv-key={private}")).unwrap();
-                assert_eq!(only.verify(&both.sign("anna", 1, at(0)).unwrap(), at(0)).unwrap().user, "anna", "{public} and {private}");
+                assert_eq!(only.verify(&both.sign("anna", 1, None, at(0)).unwrap(), at(0)).unwrap().user, "anna", "{public} and {private}");
             }
         }
     }
     // Java omits the public part from private key files.
     assert!(open("ES256,priv-key=p256-bare.key").is_err());
-    assert!(open("ES256,priv-key=p256-bare.key,pub-key=p256.pub").unwrap().sign("anna", 1, at(0)).is_ok());
+    assert!(open("ES256,priv-key=p256-bare.key,pub-key=p256.pub").unwrap().sign("anna", 1, None, at(0)).is_ok());
 }
 
 #[test]
@@ -152,14 +152,14 @@ fn claims_are_checked() {
     }
     assert_eq!(verify(r#"{"alg":"HS256","crit":["b64"],"b64":false}"#, r#"{"exp":1001,"revision":7,"username":"anna"}"#), None);
     let long = "x".repeat(TOKEN_BYTES_MAX);
-    assert_eq!(tokens.verify(&tokens.sign(&long, 1, at(1000)).unwrap(), at(1000)), None);
+    assert_eq!(tokens.verify(&tokens.sign(&long, 1, None, at(1000)).unwrap(), at(1000)), None);
 }
 
 #[test]
 fn ttl_is_configurable() {
     for (option, seconds) in [("", 300), (",ttl=", 300), (",ttl=10m", 600), (",ttl=1.5h", 5400), (",ttl=1500ms", 1)] {
         let tokens = open(&format!("HS256,priv-key=secret{option}")).unwrap();
-        let token = tokens.sign("anna", 1, at(1000)).unwrap();
+        let token = tokens.sign("anna", 1, None, at(1000)).unwrap();
         assert_eq!(tokens.verify(&token, at(1000)).unwrap().expires, at(1000 + seconds), "{option}");
     }
 }
@@ -241,7 +241,7 @@ fn damaged_keys_are_refused() {
                 std::fs::write(&file, bytes).unwrap();
                 for option in ["pub-key", "priv-key"] {
                     if let Ok(tokens) = open_whole(&format!("{method},{option}={}", file.display())) {
-                        let _ = tokens.sign("anna", 1, SystemTime::UNIX_EPOCH);
+                        let _ = tokens.sign("anna", 1, None, SystemTime::UNIX_EPOCH);
                     }
                 }
             }

@@ -276,6 +276,11 @@ impl Session {
         lock(&self.queue.state).behind.get(&id).copied()
     }
 
+    /// The `key` and `range_end` of each watch that may still get events.
+    pub fn ranges(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.watchers.values().filter(|watch| !watch.compacted).map(|watch| watch.range.fields())
+    }
+
     /// The number of responses waiting to be polled. The caller stops reading requests while this number is high.
     pub fn backlog(&self) -> usize {
         self.answers.len()
