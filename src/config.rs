@@ -173,6 +173,8 @@ pub struct Config {
     pub(crate) is_auto: bool,
     /// The highest revision in the backup store, for `force_new_cluster`; 0 if unknown.
     pub(crate) stored_revision: i64,
+    /// The key that is derived from the root password in the settings, for fetching a new state.
+    pub(crate) password_key: Option<Password>,
     /// Reject membership changes that could lose the quorum. Default: true.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners in the cluster. Default: 1.
@@ -208,11 +210,11 @@ pub struct Config {
 
     /// Serve the JSON gateway, `/v3/…`, on the client URLs. Default: true.
     pub enable_grpc_gateway: bool,
-    /// The origins whose web pages may send requests, such as `https://example.org`. `*` or an empty list allows all origins, which is the
-    /// default.
+    /// The origins whose web pages may send requests, such as `https://example.org`. `*` allows all origins, except at a proxy or a
+    /// node with a mirror. Default: none.
     pub cors: Vec<String>,
     /// The host names by which HTTP clients may address this server without TLS. `*` or an empty list allows all names, which is the
-    /// default.
+    /// default. On loopback, browsers may use only addresses, `localhost`, the names listed here, and those in the client URLs.
     pub host_whitelist: Vec<String>,
     /// Let other processes of this user listen on the same ports (`SO_REUSEPORT`).
     pub socket_reuse_port: bool,
@@ -311,6 +313,7 @@ impl Default for Config {
             compacts_for_space: false,
             is_auto: false,
             stored_revision: 0,
+            password_key: None,
             strict_reconfig_check: true,
             max_learners: 1,
             pre_vote: true,

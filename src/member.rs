@@ -122,6 +122,7 @@ pub(crate) mod membership;
 mod memory;
 mod node_controls;
 pub(crate) mod older_cluster;
+mod peer_key;
 mod peer_monitor;
 mod peer_store;
 mod proposal_queue;
@@ -284,6 +285,7 @@ impl Member {
         ctx.spawn(self.maintenance.clone().disarm_alarms());
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
+        ctx.spawn(peer_key::keep(ctx.clone(), self.proposer.clone()));
         ctx.spawn(self.older_cluster.clone().run());
         ctx.spawn(self.older_cluster.clone().ask_absent_members());
 
@@ -497,6 +499,7 @@ impl Member {
 
     /// Handles another member's refusal of a call from this member. Returns whether this member stops.
     pub fn handle_refusal(&self, by: u64, reason: &str) -> bool {
+        self.older_cluster.note_refuser(by);
         self.refusals.handle(by, reason)
     }
 

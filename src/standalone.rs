@@ -19,10 +19,11 @@
 //! | [`decision`] | the rules, without I/O |
 //! | [`lifecycle`] | the loop above, which the simulation runs too |
 //! | [`peers`], [`port`] | the two ends of `proto/quorate/standalone.proto` |
+//! | [`secrets`] | the callers that the port trusts while users are on |
 //! | [`meeting`] | compares the member's cluster with those of the listed members, by the [rule](crate::recovery::rule) |
 //! | [`directory`], [`restore`] | changes to the data directory |
-//! | [`first_start`] | holds clients back until the member has caught up, and the root password is set |
-//! | [`root_password`] | reports a password that is not in effect, and resets a lost one |
+//! | [`first_start`] | holds clients back until a new member has caught up |
+//! | [`root_password`] | enables authentication, reports a password that is not in effect, and resets a lost one |
 //! | [`admin`] | `quorate cluster shrink` and `recover` |
 //!
 //! # Reserved ids
@@ -52,6 +53,7 @@ mod peers;
 pub(crate) mod port;
 mod restore;
 mod root_password;
+mod secrets;
 
 use std::sync::Arc;
 

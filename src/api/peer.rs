@@ -16,9 +16,10 @@ use tonic::Status;
 use super::grpc::{Admission, CallInfo, Router, undecodable};
 use crate::error::Error;
 use crate::member::{Member, REMOVED};
-use crate::net::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
+use crate::net::peer::{Handler, MESSAGE_BYTES_MAX, Method, PeerKeys, unary};
 use crate::net::tls::{ClientCertificate, NodeIdentity};
 use crate::proto::bootstrap::Envelope;
+use crate::proto::peer::{MembersRequest, MembersResponse};
 use crate::proto::standalone;
 use crate::proto::stream::Hello;
 use crate::state::auth::Caller;
@@ -96,7 +97,7 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
         let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
             .and_then(|()| check_headers(&called, path, headers))
-            .and_then(|()| check_release(&called, headers));
+            .and_then(|is_member| check_release(&called, headers).map(|()| is_member));
         // `log.admit` returns `None` to suppress the log line, and otherwise the number of lines suppressed since the last one.
         if let Err(status) = &checked
             && let Some(unreported) = log.admit()
@@ -104,8 +105,7 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
             // The caller keeps retrying, and its log may go unread, so log the cause on this side too.
             tracing::warn!(path, error = status.message(), unreported, "refused a call on the peer port");
         }
-        // This guard identifies no user, so every admitted call has the default caller.
-        checked.map(|()| Admission::Admitted(Caller::default()))
+        checked.map(|is_member| Admission::Admitted(if is_member { Caller::host() } else { Caller::default() }))
     });
     macro_rules! add_methods {
         ($($name:ident => $part:ident.$method:ident,)*) => {
@@ -119,22 +119,45 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
             }))*
         };
     }
-    let router = peer_methods!(add_methods);
+    // The second `Members` replaces the first.
+    let router = peer_methods!(add_methods).unary(PEER, "Members", member, serve_members);
     match bootstrap {
         Some(handler) => add_bootstrap(router, handler),
         None => router,
     }
 }
 
-/// Checks the ids of a unary call.
-fn check_headers(member: &Member, path: &str, headers: &HeaderMap) -> Result<(), Status> {
+/// Serves `Members`, which takes callers without ids too. They get only the list, and cannot announce a removal.
+async fn serve_members(member: Arc<Member>, call: CallInfo, request: MembersRequest) -> Result<MembersResponse, Error> {
+    if call.caller.is_host {
+        let peer = received(&member, &call.headers, &request);
+        let response = member.membership.serve_members(request).await?;
+        peer.inspect(|peer| peer.sent_bytes.add(response.encoded_len() as u64));
+        return Ok(response);
+    }
+    let response = member.membership.serve_members(MembersRequest { newest: request.newest, ..MembersRequest::default() }).await?;
+    Ok(MembersResponse { condition: None, ..response })
+}
+
+/// Checks the ids and the passes of a unary call. Returns whether the caller is a member.
+fn check_headers(member: &Member, path: &str, headers: &HeaderMap) -> Result<bool, Status> {
     let checked = admission::check_headers(&member.identity, path, headers, &lock(&member.machine.members));
-    if checked.is_err()
-        && let Ok(Some(hello)) = unary::from_headers(headers)
-    {
+    let Some(hello) = unary::from_headers(headers).ok().flatten() else { return checked.map(|()| false) };
+    member.transport().note_grant(&hello);
+    if checked.is_err() {
         member.older_cluster.note_refused(&hello);
     }
-    checked
+    checked.and_then(|()| check_passes(member, &hello)).map(|()| true)
+}
+
+fn check_passes(member: &Member, hello: &Hello) -> Result<(), Status> {
+    if !member.machine.is_auth_enabled() || member.accepted_keys().admit(hello) {
+        return Ok(());
+    }
+    Err(Status::unauthenticated(
+        "users are on, and the caller does not know the cluster's peer key; a member gets it once the others can dial its peer URL, or \
+         with root's password in ETCD_ROOT_PASSWORD",
+    ))
 }
 
 /// Refuses a unary call from a member whose link has found its release too old.
@@ -194,6 +217,14 @@ impl Handler for StreamHandler {
             }
         }
         checked
+    }
+
+    fn check_passes(&self, hello: &Hello) -> Result<(), Status> {
+        check_passes(&*self.member()?, hello)
+    }
+
+    fn keys(&self) -> PeerKeys {
+        self.member.upgrade().map(|member| member.own_keys()).unwrap_or_default()
     }
 
     fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status> {

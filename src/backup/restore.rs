@@ -43,6 +43,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use prost::Message;
+use sha2::{Digest, Sha256};
 
 use super::catalog::{Catalog, StoredLog};
 use super::keys::as_damage;
@@ -70,7 +71,7 @@ use crate::raft::timeline::META_TIMELINE;
 use crate::runtime::{environment, threads};
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::state::auth::Caller;
-use crate::state::auth::store::META_ENABLED;
+use crate::state::auth::store::{META_ENABLED, META_PEER_KEY};
 use crate::state::mvcc::META_COMPACTED;
 use crate::state::snapshot::{Item, Summary};
 use crate::storage::dir::{self, DataDir, Identity};
@@ -78,6 +79,7 @@ use crate::storage::files;
 use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
 use crate::storage::verdict_file;
 use crate::telemetry::status::unix_ms;
+use crate::util::sync::read;
 use crate::util::unix_time;
 
 /// A replayed delete of fewer keys takes too little memory to matter.
@@ -280,6 +282,7 @@ pub(super) fn restore_planned(
         is_embedded,
         alarms: 0,
         has_auth: false,
+        peer_key: None,
         former,
     };
     let (restored, aside) = replace_member(&options.data_dir, options.wal_dir.as_deref(), |dir| member.write(dir, plan.as_ref()))?;
@@ -383,6 +386,8 @@ struct NewMember<'a> {
     /// The number of alarms, and whether authentication is enabled. Both are determined while copying.
     alarms: usize,
     has_auth: bool,
+    /// The peer key of the restored state.
+    peer_key: Option<Bytes>,
     /// The backup's members and timeline, which are collected while copying.
     former: Members,
 }
@@ -475,6 +480,7 @@ impl NewMember<'_> {
         // The replay also advances `backup.header` to the last replayed entry.
         let largest_delete = plan.replay(&state, &mut backup.header, self.options)?;
         self.apply_rest(&state)?;
+        self.peer_key = read(&state.machine.auth).peer_key().cloned();
 
         let mut cluster = self.cluster_of(&backup, backup.header.applied.index - base_index)?;
         cluster.restored.keys = state.machine.store().keys() as u64;
@@ -502,12 +508,16 @@ impl NewMember<'_> {
         let compacted = (self.options.bump_revision > 0).then(|| (META_COMPACTED, Bytes::copy_from_slice(&revision.to_be_bytes())));
         let timeline = self.timeline(backup, revision);
         let of_timeline = timeline.as_ref().map(|timeline| (META_TIMELINE, timeline.encode_to_vec().into()));
-        let metas = compacted.into_iter().chain(of_timeline).chain([seed.membership_meta()]).collect();
 
         // The new cluster is a successor if it claims the backup's cluster. A snapshot in etcd's format has the cluster id 0. In that case
         // any claim counts, because such a restore can claim only the cluster of the data directory.
         let is_on_source = |fork: &Fork| fork.is_claim() && [0, fork.cluster_id].contains(&backup.header.cluster_id);
         let is_successor = timeline.as_ref().is_some_and(|timeline| timeline.forks.iter().any(is_on_source));
+
+        // A copy's key must not open its source's ports. It is derived, because each member is restored on its own.
+        let of_copy = |key: &Bytes| Sha256::new().chain_update(key).chain_update(identity.cluster_id.to_be_bytes()).finalize().to_vec();
+        let peer_key = self.peer_key.as_ref().filter(|_| !is_successor).map(|key| (META_PEER_KEY, of_copy(key).into()));
+        let metas = compacted.into_iter().chain(of_timeline).chain(peer_key).chain([seed.membership_meta()]).collect();
 
         let created = unix_time::from_secs(backup.header.created_unix_s);
         let restored = Restored {
@@ -538,6 +548,9 @@ impl NewMember<'_> {
             };
             self.alarms += usize::from(is_migration && key.starts_with(META_ALARM));
             self.has_auth |= key == META_ENABLED;
+            if key == META_PEER_KEY {
+                self.peer_key = Some(value.clone());
+            }
             if key == META_TIMELINE || key.starts_with(META_ATTRIBUTES) {
                 self.former.load(&key, &value).map_err(|what| Error::Corrupt { path: self.file.to_owned(), offset: None, what })?;
             }

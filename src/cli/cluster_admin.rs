@@ -10,14 +10,16 @@ use super::assignments::ServerArgs;
 use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, set, text};
 use super::settings::ServerSettings;
 use super::{read_settings, server_flags};
-use crate::config::Config;
+use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Result};
 
 /// A command for a cluster of standalone members.
 #[derive(Clone, Debug)]
 pub struct ClusterCommand {
-    /// The settings of a member, of which the list of members, the token and the peer certificates are used.
+    /// The settings of a member, of which the list of members, the token, the peer certificates and the data directory are used.
     pub config: Config,
+    /// Only the root password is used.
+    pub standalone: StandaloneOptions,
     /// An earlier `initial-cluster`, whose members are asked too; empty if unknown.
     pub previous_cluster: String,
     /// The operation.
@@ -52,11 +54,21 @@ with initial-cluster-state=auto join it, and set their old data aside. If no cop
 diverged, the command shows each version of the data, called a side; choose one with --keep.";
 
 const NOTES: &str = "The command calls the members' peer ports. It reads the same ETCD_ variables and configuration file as a member. \
-If QUORATE_PREVIOUS_CLUSTER is set to an earlier initial-cluster, it calls those members too.";
+If QUORATE_PREVIOUS_CLUSTER is set to an earlier initial-cluster, it calls those members too. While users are on, it needs root's \
+password, or a member's data directory.";
 
 /// The flags of a member that the commands take too.
-const MEMBER_FLAGS: [&str; 7] =
-    ["config-file", "initial-cluster", "initial-cluster-token", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-auto-tls"];
+const MEMBER_FLAGS: [&str; 9] = [
+    "config-file",
+    "data-dir",
+    "root-password-file",
+    "initial-cluster",
+    "initial-cluster-token",
+    "peer-cert-file",
+    "peer-key-file",
+    "peer-trusted-ca-file",
+    "peer-auto-tls",
+];
 
 #[derive(Default)]
 struct Switches {
@@ -105,5 +117,11 @@ pub(super) fn parse(matches: &ArgMatches, env: &Env, read_file: impl FnOnce(&Pat
     // the notes on the settings, and `&mut Err` makes the first refused value an error.
     let mut settings = ServerSettings::default();
     read_settings(ServerArgs::parse(matches)?, env, read_file, &mut settings, &mut Vec::new(), &mut Err)?;
-    Ok(ClusterCommand { config: settings.config, previous_cluster, operation, keep: Some(switches.keep).filter(|name| !name.is_empty()) })
+    Ok(ClusterCommand {
+        config: settings.config,
+        standalone: settings.standalone,
+        previous_cluster,
+        operation,
+        keep: Some(switches.keep).filter(|name| !name.is_empty()),
+    })
 }

@@ -13,7 +13,9 @@ use tokio::sync::{oneshot, watch};
 use tonic::Code;
 
 use crate::error::{Error, Outage, Result};
+use crate::net::peer::PeerKey;
 use crate::proto::Divergence;
+use crate::state::auth::PasswordTag;
 use crate::telemetry::status::NodeWarning;
 use crate::util::sync::lock;
 
@@ -48,6 +50,7 @@ pub(crate) struct NodeControls {
     store_check: Mutex<StoreCheck>,
     writes_set_aside: Mutex<Option<NodeWarning>>,
     login_warning: Mutex<Option<NodeWarning>>,
+    password_key: Mutex<Option<(PeerKey, Option<PasswordTag>)>>,
     listed_members: AtomicUsize,
     last_reader: Mutex<Option<oneshot::Sender<LastRead>>>,
 }
@@ -160,6 +163,15 @@ impl NodeControls {
 
     pub fn login_warning(&self) -> Option<NodeWarning> {
         lock(&self.login_warning).clone()
+    }
+
+    /// Sets the key that is derived from the configured root password. `verified` is root's tag, once root is known to have that password.
+    pub fn set_password_key(&self, key: PeerKey, verified: Option<PasswordTag>) {
+        *lock(&self.password_key) = Some((key, verified));
+    }
+
+    pub(super) fn password_key(&self) -> Option<(PeerKey, Option<PasswordTag>)> {
+        lock(&self.password_key).clone()
     }
 
     /// Sets the number of members in `initial-cluster`, so that the status page can warn if fewer vote. It stays 0 unless

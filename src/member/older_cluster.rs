@@ -17,11 +17,14 @@
 //!
 //! # Invariants
 //! - A cluster that was restored, or whose membership has changed since its bootstrap, is never affected.
+//! - While users are on, a witness must have a pass, or have refused this member at an address of the membership. The older cluster has
+//!   another key, so a pass takes root's password in both sides' settings.
 //! - A stop, a suspension and the warning outlast a restart. The file [`MARK`] has the witness's id, `suspended` or `seen`, respectively.
 
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
@@ -32,6 +35,7 @@ use crate::error::{Error, Missing, Result};
 use crate::net::peer::unary::known_members_at;
 use crate::proto::stream::Hello;
 use crate::storage::files;
+use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
 /// The name of the file in the member's directory.
@@ -56,6 +60,8 @@ pub(crate) struct OlderCluster {
     witness: watch::Sender<Option<Witness>>,
     /// Whether a suspension has ended.
     was_seen: AtomicBool,
+    refusers: Mutex<BTreeSet<u64>>,
+    ignored: LogLimiter,
 }
 
 /// Reads the mark in a member's directory.
@@ -97,7 +103,13 @@ fn stopped(witness: &str, member: Option<&Path>) -> Error {
 impl OlderCluster {
     pub(super) fn new(ctx: Arc<MemberContext>) -> Arc<OlderCluster> {
         let mark = ctx.options.older_cluster;
-        let guard = OlderCluster { ctx, witness: watch::Sender::new(None), was_seen: AtomicBool::new(mark == Some(Mark::Seen)) };
+        let guard = OlderCluster {
+            ctx,
+            witness: watch::Sender::new(None),
+            was_seen: AtomicBool::new(mark == Some(Mark::Seen)),
+            refusers: Mutex::default(),
+            ignored: LogLimiter::default(),
+        };
         if mark == Some(Mark::Suspended) {
             guard.suspend(Witness::default());
         }
@@ -109,6 +121,13 @@ impl OlderCluster {
         let ctx = &self.ctx;
         let is_initial = ctx.raft.metrics().borrow_watched().membership_config.log_id().is_some_and(|id| id.index == 0);
         is_initial && !ctx.identity.joined && !ctx.controls.is_embedded()
+    }
+
+    /// Notes that a member of this cluster has refused a call of this one.
+    pub(super) fn note_refuser(&self, id: u64) {
+        if self.is_as_bootstrapped() {
+            lock(&self.refusers).insert(id);
+        }
     }
 
     /// Examines a call that the peer port has refused.
@@ -125,6 +144,13 @@ impl OlderCluster {
         // Before the first election, `refusals` stops the member.
         let has_had_leader = ctx.machine.applied_log_id().is_some_and(|id| id.index > 0);
         if !is_meant || !expects_other_data || !has_had_leader || !self.is_as_bootstrapped() {
+            return;
+        }
+        let is_connected = ctx.network.transport.get(hello.from).is_some_and(|link| link.is_connected());
+        if !ctx.accepted_keys().admit(hello) && (is_connected || !lock(&self.refusers).contains(&hello.from)) {
+            if self.ignored.admit().is_some() {
+                tracing::warn!("a caller claims to know this member with earlier data, but is ignored, because it knows no secret");
+            }
             return;
         }
 

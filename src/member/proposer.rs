@@ -338,7 +338,10 @@ impl Proposer {
             Some(Op::Txn(txn)) => *txn = self.checked_txn(std::mem::take(txn)).await?,
             Some(_) => {}
             // A login or a change to users has no `op`.
-            None if matches!(command.users, Some(Users::Login(_) | Users::AuthChange(AuthChange { change: Some(_) }))) => {}
+            None if matches!(
+                command.users,
+                Some(Users::Login(_) | Users::PeerKey(_) | Users::AuthChange(AuthChange { change: Some(_) }))
+            ) => {}
             // This command is from a later release. It may be used only once all members run that release.
             None => return Err(ApplyError::NotCapable.into()),
         }

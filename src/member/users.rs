@@ -16,21 +16,20 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use tonic::Code;
 
-use super::Proposer;
 use super::context::MemberContext;
 use super::login_pacer::LoginPacer;
 use super::read_index::ReadIndex;
+use super::{Proposer, peer_key};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
-use crate::proto::internal::{self, AuthChange, Login};
+use crate::proto::internal::{self, AuthChange};
 use crate::runtime::environment;
-use crate::state::auth::Caller;
-use crate::state::auth::TokenProvider;
 use crate::state::auth::password::PasswordPool;
 use crate::state::auth::store::{AuthStore, has_no_password};
 use crate::state::auth::tokens::{self, ParsedToken};
+use crate::state::auth::{Caller, Login, TokenProvider};
 use crate::util::sync::read;
 
 /// Why a caller could not be identified.
@@ -164,6 +163,16 @@ impl Users {
         Ok(revision)
     }
 
+    pub fn accepts_certificates(&self) -> bool {
+        self.ctx.options.users.by_certificate
+    }
+
+    /// Whether a user could log in with this password if authentication were enabled.
+    pub async fn has_password(&self, name: &str, password: &str) -> Result<bool> {
+        let Some(hash) = read(&self.ctx.machine.auth).user(name).map(|user| user.password.clone()) else { return Ok(false) };
+        self.passwords.verify(password.as_bytes(), &hash).await
+    }
+
     /// Logs a user in. Returns the token.
     ///
     /// # Errors
@@ -284,7 +293,18 @@ impl Users {
             _ => {}
         }
 
-        self.propose(caller, Command::AuthChange(AuthChange { change: Some(change) })).await
+        // Apply checks only the caller's name. The caller's password may have changed during the hashing, or before, if this member lags.
+        if let Some(login) = login {
+            self.get(|auth| login.check_admin(auth)).await?;
+        }
+        let enables = matches!(change, Change::Enable(_));
+        self.propose(caller, Command::AuthChange(AuthChange { change: Some(change) })).await?;
+
+        // Close the peer ports before the caller relies on that. After a failure, the leader does it.
+        if enables && let Err(error) = peer_key::create(&self.ctx, &self.proposer).await {
+            tracing::debug!(%error, "failed to propose the peer key");
+        }
+        Ok(())
     }
 
     async fn propose(&self, caller: Caller, users: Command) -> Result<()> {

@@ -16,6 +16,7 @@
 //! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
 //! | [`link`], `link/dial`, `link/ping` | the streams to one member; the task that dials them; the pings of a link without streams |
 //! | [`handshake`], [`address`] | opening a stream; a member's URLs |
+//! | [`key`] | the passes that callers need while users are on |
 //! | `beacon` | showing that a member keeps dialing a port on loopback |
 //! | `round_trips` | a connection's latest round-trip times |
 //! | [`unary`] | one gRPC call per message, where a proxy passes no streams |
@@ -51,6 +52,7 @@ use crate::util::sync::lock;
 
 pub(crate) use beacon::may_be_dialed;
 pub(crate) use handshake::{UPGRADE_PATH, UPGRADE_PROTOCOL};
+pub(crate) use key::{PeerKey, PeerKeys};
 pub(crate) use link::{Link, Route};
 pub(crate) use method::{Method, Request};
 
@@ -58,6 +60,7 @@ mod address;
 mod beacon;
 pub(crate) mod frame;
 mod handshake;
+mod key;
 mod link;
 mod method;
 pub(crate) mod release;
@@ -100,6 +103,12 @@ pub(crate) trait Handler: Send + Sync + 'static {
     /// Checks that the sender may call this member. Called for each call, since membership can change while a stream is open.
     fn admit(&self, hello: &Hello) -> Result<(), Status>;
 
+    /// Checks the passes of a member that has dialed this one. Called for each call, like [`admit`](Self::admit).
+    fn check_passes(&self, hello: &Hello) -> Result<(), Status>;
+
+    /// The keys with which this member calls.
+    fn keys(&self) -> PeerKeys;
+
     /// Checks that the certificate of a new stream is valid for its sender.
     fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status>;
 
@@ -125,8 +134,8 @@ struct Local {
     ping_interval: Duration,
     /// When the transport was created. Unrelated to the client's epochs.
     epoch: Instant,
-    /// Whether to dial streams; otherwise all calls are unary.
-    has_streams: bool,
+    /// Set for a process that cannot serve calls yet, and so has no handler. All its calls are unary.
+    caller_only: Option<PeerKeys>,
     handler: OnceLock<Box<dyn Handler>>,
     /// Used as a signal: it is cancelled when the transport starts. The links wait for that before they dial.
     started: CancellationToken,
@@ -194,12 +203,12 @@ impl Transport {
         connector: ChannelConnector,
         election_timeout: Duration,
     ) -> Arc<Transport> {
-        Transport::build(identity, counters, closed, connector, PING_INTERVAL_MIN.max(election_timeout / 2), true)
+        Transport::build(identity, counters, closed, connector, PING_INTERVAL_MIN.max(election_timeout / 2), None)
     }
 
     /// A transport for a process that calls members but cannot serve them yet.
-    pub fn without_streams(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector) -> Arc<Transport> {
-        Transport::build(identity, counters, Arc::default(), connector, PING_INTERVAL_MIN, false)
+    pub fn without_streams(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector, keys: PeerKeys) -> Arc<Transport> {
+        Transport::build(identity, counters, Arc::default(), connector, PING_INTERVAL_MIN, Some(keys))
     }
 
     fn build(
@@ -208,7 +217,7 @@ impl Transport {
         closed: Arc<ClosedConnections>,
         mut connector: ChannelConnector,
         ping_interval: Duration,
-        has_streams: bool,
+        caller_only: Option<PeerKeys>,
     ) -> Arc<Transport> {
         // A long election timeout suggests that the members are far apart, so allow more time for connecting too.
         connector.tcp_timeout = connector.tcp_timeout.max(2 * ping_interval);
@@ -221,7 +230,7 @@ impl Transport {
             connector,
             ping_interval,
             epoch: Instant::now(),
-            has_streams,
+            caller_only,
             handler: OnceLock::new(),
             started: CancellationToken::new(),
             condition: watch::Sender::default(),
@@ -304,8 +313,11 @@ impl Transport {
                 }
                 let handler = self.local.handler()?;
                 certificate.map_or(Ok(()), |certificate| handler.check_certificate(&hello, certificate))?;
+                self.note_grant(&hello);
                 handler.admit(&hello)?;
+                handler.check_passes(&hello)?;
                 let link = self.caller_link(hello.from)?;
+                link.note_grant(&hello);
                 link.check_release(&hello).await?;
                 // Refuse the caller if another process with its member id is still running.
                 link.check_session(&hello).await.map(|()| link)
@@ -319,7 +331,9 @@ impl Transport {
 
             tracing::debug!(error = status.message(), "failed to accept a peer stream");
             match status.code() {
-                Code::FailedPrecondition | Code::PermissionDenied | Code::ResourceExhausted => Some(CloseReason::PeerRefused),
+                Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated | Code::ResourceExhausted => {
+                    Some(CloseReason::PeerRefused)
+                }
                 Code::DataLoss | Code::Unimplemented => Some(CloseReason::ProtocolError),
                 Code::DeadlineExceeded => Some(CloseReason::NoRequest),
                 // The caller has disconnected, or one of the two members is starting or stopping.
@@ -327,6 +341,11 @@ impl Transport {
             }
         };
         self.local.tasks.track_future(self.local.stop.run_until_cancelled(serve)).await.flatten()
+    }
+
+    /// Keeps the pass that a caller grants. Call this even if the caller is refused, because its key may be the newer one.
+    pub fn note_grant(&self, hello: &Hello) {
+        self.get(hello.from).inspect(|link| link.note_grant(hello));
     }
 
     /// Returns the link to a member that has dialed this one, creating it unless that would exceed [`UNLISTED_LINKS_MAX`].

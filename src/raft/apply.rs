@@ -243,6 +243,7 @@ impl StateMachine {
             None => match &command.users {
                 Some(command::Users::AuthChange(internal::AuthChange { change: Some(change) })) => self.change_users(change),
                 Some(command::Users::Login(login)) => self.log_in(login),
+                Some(command::Users::PeerKey(key)) => Ok(self.set_peer_key(key)),
                 _ => return Err(Error::Failed("the log holds a command that this release does not know".into())),
             },
         };
@@ -286,8 +287,16 @@ impl StateMachine {
             _ => {}
         }
         drop(auth);
+        self.hub.wake_all();
         self.save(stored);
         Ok(DONE)
+    }
+
+    fn set_peer_key(&self, key: &[u8]) -> Reply {
+        let stored = write(&self.auth).offer_peer_key(key);
+        self.users_changed.notify_one();
+        self.save(stored);
+        DONE
     }
 
     fn log_in(&self, login: &internal::Login) -> Result<Reply> {

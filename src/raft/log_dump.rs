@@ -229,6 +229,7 @@ fn describe(command: &Command) -> (String, Value) {
         None => match &command.users {
             Some(Users::AuthChange(AuthChange { change: Some(change) })) => auth_change(change),
             Some(Users::Login(login)) => ("login", format!("{:?}", login.user), json!({ "user": login.user })),
+            Some(Users::PeerKey(_)) => ("peer-key", String::new(), json!({})),
             _ => return ("a command that is not known here".into(), json!({ "unknown": true })),
         },
     })

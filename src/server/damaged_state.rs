@@ -43,8 +43,8 @@ use super::state::{OpenError, StateOpener};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::REMOVED;
-use crate::net::peer::Transport;
 use crate::net::peer::unary::Purpose;
+use crate::net::peer::{PeerKeys, Transport};
 use crate::proto::internal::Member;
 use crate::raft::LogId;
 use crate::raft::machine::StateMachine;
@@ -192,7 +192,8 @@ async fn fetch(
     purged: u64,
     Cancellation { given_up, is_aborted }: Cancellation<'_>,
 ) -> Result<()> {
-    let transport = Transport::without_streams(identity.clone(), opener.counters.clone(), opener.connector.clone());
+    let keys = PeerKeys::new(dir.peer_key()?, opener.config.password_key.as_ref());
+    let transport = Transport::without_streams(identity.clone(), opener.counters.clone(), opener.connector.clone(), keys);
     let network = Network::new(transport, None, Duration::from_millis(opener.config.election_timeout_ms));
     let mut logged: Option<Instant> = None;
     loop {

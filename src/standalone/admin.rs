@@ -1,6 +1,7 @@
 //! The commands `quorate cluster shrink` and `quorate cluster recover`.
 //!
-//! They take a member's settings, and call the peer ports. So they need `initial-cluster-token`, but neither a password nor a quorum.
+//! They take a member's settings, and call the peer ports. So they need `initial-cluster-token`, but no quorum. While users are on, they
+//! also need root's password, or a member's directory.
 //!
 //! The *listed* members are those in the command's `initial-cluster`. A *survey* sends the same request to all members that are known. The
 //! request may carry an `Order`; without one, it only asks for each process's state. An answer has a *profile*, a description of the
@@ -10,9 +11,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::decision;
 use super::peers::{Answer, Caller, Failure, listed};
-use crate::config::Config;
+use super::secrets::Secrets;
+use super::{decision, root_password};
+use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Outage, Result};
 use crate::net::channel::ChannelConnector;
 use crate::net::tls::Tls;
@@ -27,6 +29,9 @@ pub use self::recover::RecoveryPlan;
 pub use crate::recovery::report::{Outline, explain};
 
 const POLL: Duration = Duration::from_millis(200);
+
+/// Follows the text of [`Failure::NoSecret`].
+const OTHER_SECRET: &str = ", or the member's directory in --data-dir. If that member has missed a change of the password, give both";
 
 /// How long a command waits without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +66,16 @@ impl ClusterAdmin {
 
         let connector = ChannelConnector::for_peers(Tls::peer_connector(&config)?, None);
         let sender = Request { token: Some(config.initial_cluster_token.clone()), ..Request::default() };
-        Ok(ClusterAdmin { caller: Caller { connector, sender }, listed: listed(&config), previous })
+        Ok(ClusterAdmin { caller: Caller { connector, sender, secrets: Secrets::new(&config) }, listed: listed(&config), previous })
+    }
+
+    /// Uses the root password in these settings, if they have one.
+    ///
+    /// # Errors
+    /// `Io` or `Config` if the password cannot be read.
+    pub fn with_password(mut self, options: &StandaloneOptions) -> Result<ClusterAdmin> {
+        self.caller.secrets = self.caller.secrets.with_password(root_password::read(options)?);
+        Ok(self)
     }
 
     /// The name of a listed member that has a leader, if any answers.
@@ -87,7 +101,8 @@ impl ClusterAdmin {
         let mut further = Vec::new();
         // A running member names its membership. Any other process names its own `initial-cluster` (`details.listed`).
         let known = answers.iter().flat_map(|answer| answer.running().map_or(&answer.details.listed, |member| &member.membership));
-        for peer in known.chain(&self.previous) {
+        // An address of the previous list may have a new owner, who must not be able to ask for the password.
+        for peer in known.chain(self.previous.iter().filter(|_| order.is_none())) {
             if !peer.is_among(&self.listed) && !peer.is_among(&further) {
                 further.push(peer.clone());
             }
@@ -205,7 +220,10 @@ impl ClusterAdmin {
                             barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.peer])).cloned());
                         }
                         self.survey(bar_unlisted()).await;
-                        self.caller.call(leader, take_step(), STEP_TIMEOUT).await.err().map(|failure| failure.to_string())
+                        match self.caller.call(leader, take_step(), STEP_TIMEOUT).await {
+                            Err(failure @ Failure::NoSecret) => return Err(format!("cannot shrink the cluster: {failure}{OTHER_SECRET}")),
+                            outcome => outcome.err().map(|failure| failure.to_string()),
+                        }
                     }
                     None => Some("the cluster has no leader".into()),
                 }

@@ -178,6 +178,17 @@ pub(super) fn server(config: &Config) -> ServerDir {
     ServerDir { name: MEMBER.into(), path: config.effective_data_dir(), wal_dir: config.wal_dir.clone() }
 }
 
+/// The peer key of the member in the directory. Without a member, it is that of the newest former member, whose data is still here.
+pub(super) fn peer_key(config: &Config) -> Result<Option<Vec<u8>>> {
+    let member = member_dir(config);
+    match dir::peer_key(&member)? {
+        None if dir::identity_in(&member)?.is_none() => {
+            former_members(config)?.last().map_or(Ok(None), |former| dir::peer_key(&former.path.join(MEMBER)))
+        }
+        key => Ok(key),
+    }
+}
+
 /// The members that no longer run in this directory.
 pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
     let mut former = Vec::from_iter(dir::is_removed(&member_dir(config)).then(|| server(config)));
@@ -222,10 +233,6 @@ pub(super) fn remove_if_empty(aside: &Path) {
     let member = aside.join(MEMBER);
     // The directories stay if they have other files.
     let _ = fs::remove_file(member.join("LOCK")).and_then(|()| fs::remove_dir(member)).and_then(|()| fs::remove_dir(aside));
-}
-
-pub(super) fn begin_first_start(config: &Config) -> Result<()> {
-    files::write_whole(&member_dir(config), FIRST_START, b"")
 }
 
 pub(super) fn is_first_start(config: &Config) -> bool {

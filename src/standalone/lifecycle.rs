@@ -146,6 +146,11 @@ impl<M: Machine> Lifecycle<'_, M> {
             tracing::warn!("the root password begins or ends with whitespace, which is a part of it");
         }
         self.options.backups().map(|store| StoreSurvey::new(store, Vec::new(), self.options.restores)).transpose()?;
+        if password.is_some() {
+            let secrets = self.port.secrets();
+            let password = password.clone();
+            self.port.set_secrets(environment::blocking(move || secrets.with_password(password)).await.map_err(Error::of_task)?);
+        }
 
         let stop = self.stop;
         let Some(waited) = stop.run_until_cancelled(self.await_disks()).await else { return Ok(()) };
@@ -154,7 +159,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
         loop {
             // `serve` returns `Ok` after a shutdown too. The loop then ends here, because `stop` is cancelled.
-            let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
+            let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare())).await else { return Ok(()) };
             // Only a member with an arbiter has a *profile*: the arbiter's description of the member and its cluster. The server needs two
             // facts from it. `divergence` is set if the cluster has diverged from another, and may require that writes are refused from the
             // first request on. `has_arbiter` lets the server start even if its peers belong to another cluster.
@@ -166,13 +171,21 @@ impl<M: Machine> Lifecycle<'_, M> {
             };
             let has_arbiter = profile.is_some();
             let Some(stored_revision) = stop.run_until_cancelled(self.stored_revision()).await else { return Ok(()) };
-            let config =
-                Config { member_ids, divergence, has_arbiter, stored_revision, is_auto: self.options.is_auto, ..self.config.clone() };
+            let config = Config {
+                member_ids,
+                divergence,
+                has_arbiter,
+                stored_revision,
+                password_key: self.port.secrets().password_key,
+                is_auto: self.options.is_auto,
+                ..self.config.clone()
+            };
 
             self.port.enter(Phase::Starting);
-            // On its *first start*, a new member holds clients back until it has caught up and the root password is set: see `open`.
+            // `open` ends the delay.
             let is_first_start = directory::is_first_start(self.config);
-            match self.machine.start_server(config, is_first_start.then_some(first_start::CATCHING_UP)).await {
+            let delay = is_first_start.then_some(first_start::CATCHING_UP).or(password.is_some().then_some(root_password::ENABLING));
+            match self.machine.start_server(config, delay).await {
                 Err(Error::Removed) if self.options.is_auto => directory::retire(self.config)?,
                 server => Box::pin(self.serve(server?, is_first_start, password.as_ref())).await?,
             }
@@ -186,7 +199,11 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Publishes why the member does not serve. Returns whether the reason is new.
     fn show(&self, reason: &str) -> bool {
-        self.machine.show(reason);
+        // The health checks need no login, so with a password only the log names the backup store.
+        let location = self.options.backup.dir.to_string_lossy();
+        let location = location.split('?').next().unwrap_or_default().trim_end_matches('/');
+        let is_hidden = self.options.has_root_password() && location.contains('/');
+        self.machine.show(&if is_hidden { reason.replace(location, "STORE") } else { reason.to_owned() });
         self.port.set_reason(reason)
     }
 
@@ -211,7 +228,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     }
 
     /// Waits until the server can be started on the directory, and returns how to start it.
-    async fn prepare(&mut self, has_password: bool) -> Result<StartMode> {
+    async fn prepare(&mut self) -> Result<StartMode> {
         let config = self.config;
         if self.options.is_auto {
             // `sources` are the data from which a recovery could build a new cluster. They are prepared before the ports open.
@@ -225,12 +242,6 @@ impl<M: Machine> Lifecycle<'_, M> {
         let may_bootstrap = config.initial_cluster_state != ClusterState::Existing;
         if may_bootstrap && self.options.backups().is_some() {
             self.await_first_start().await?;
-        }
-
-        // A new cluster with a root password must not serve clients until it has enabled authentication.
-        let enables_login = may_bootstrap && has_password;
-        if enables_login && when_unlocked(|| directory::read(config)).await? == Content::Empty {
-            directory::begin_first_start(config)?;
         }
         Ok(StartMode::Ordinary)
     }
@@ -327,6 +338,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let mut answers = caller.survey(&self.others(), None).await;
         // Ignore the members of other deployments that happen to answer at a listed address.
         decision::dismiss_strangers(&mut answers, &self.port.peer_urls);
+        self.port.follow(&answers, &caller.connector);
         if answers.iter().any(|answer| answer.running().is_some()) {
             // A running member may write to the backup store, so the time for which the store was unchanged no longer counts.
             *store = None;
@@ -550,6 +562,9 @@ impl<M: Machine> Lifecycle<'_, M> {
             arbiter.attach(&member);
             member.controls().set_listed_members(listed(self.config).len());
         }
+        if let Some(key) = &self.port.secrets().password_key {
+            member.controls().set_password_key(key.into(), None);
+        }
         self.port.enter(Phase::Running(member.clone()));
 
         let held = member.dir().and_then(HeldServer::open);
@@ -624,8 +639,13 @@ impl<M: Machine> Lifecycle<'_, M> {
     async fn open(&self, server: &Server, is_first_start: bool, password: Option<&Password>, backups: &mut Option<Backups>) -> Result<()> {
         let member = server.member();
         if is_first_start {
-            first_start::complete(member, password).await;
+            first_start::complete(member).await;
             outlast(|| ready(directory::end_first_start(self.config))).await?;
+        }
+        if let Some(password) = password {
+            root_password::enable(member, password).await;
+        }
+        if is_first_start || password.is_some() {
             member.controls().set_startup_delay(None);
         }
 
@@ -635,9 +655,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         if backups.is_none() {
             member.counters().backups.set_disabled();
         }
-        if let Some(password) = password {
-            root_password::watch(member, self.options, password.clone()).await;
-        }
+        root_password::watch(member, self.options, &self.port.secrets()).await;
         Ok(())
     }
 

@@ -7,7 +7,8 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use crate::config::{Config, Url};
+use super::secrets::Secrets;
+use crate::config::{Config, Password, Url};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::peer::PeerChannel;
 use crate::net::peer::release::{self, TooOld};
@@ -15,7 +16,7 @@ use crate::proto::recovery::ServerProfile;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::standalone_client::StandaloneClient;
-use crate::proto::standalone::{Peer, Request, Response, Running};
+use crate::proto::standalone::{Credentials, Peer, Request, Response, Running};
 use crate::runtime::tasks::join_few;
 
 /// How long a process may take to report its state.
@@ -30,6 +31,8 @@ pub(super) const OTHER_TOKEN: &str = "it was started with another initial-cluste
 pub(super) enum Failure {
     #[error("{OTHER_TOKEN}")]
     OtherToken,
+    #[error("users are on, so this needs root's password in ETCD_ROOT_PASSWORD or ETCD_ROOT_PASSWORD_FILE")]
+    NoSecret,
     /// The response, if any, is kept for [`Caller::read_refused`].
     #[error("{0}")]
     TooOld(TooOld, Option<Box<Response>>),
@@ -41,6 +44,7 @@ impl Failure {
     fn of_status(url: &str, status: &Status) -> Failure {
         match status.code() {
             Code::Unauthenticated => Failure::OtherToken,
+            Code::PermissionDenied => Failure::NoSecret,
             Code::Aborted if status.message() == OTHER_TOKEN => Failure::OtherToken,
             Code::Unimplemented => Failure::Other(format!("{url} is no peer port, runs etcd, or is converting etcd's data")),
             _ => Failure::Other(status.message().to_owned()),
@@ -52,6 +56,7 @@ impl From<Failure> for Status {
     fn from(failure: Failure) -> Status {
         match failure {
             Failure::OtherToken => Status::unauthenticated(OTHER_TOKEN),
+            Failure::NoSecret => Status::permission_denied(failure.to_string()),
             failure => Status::aborted(failure.to_string()),
         }
     }
@@ -161,6 +166,7 @@ pub(super) struct Caller {
     pub connector: ChannelConnector,
     /// The fields of a request that describe the caller. Most are empty unless it is a member with data.
     pub sender: Request,
+    pub secrets: Secrets,
 }
 
 impl Caller {
@@ -206,8 +212,21 @@ impl Caller {
                 let mut channel = PeerChannel::new(self.connector.clone());
                 match timeout(ANSWER_TIMEOUT, channel.connect(|| Ok(url.clone()))).await {
                     Ok(Ok(())) => {
-                        let request = Request { peer_url: url.clone(), peer_name: peer.name.clone(), order, ..self.sender.clone() };
-                        return call_on(channel, request, limit).await;
+                        let mut request = Request {
+                            peer_url: url.clone(),
+                            peer_name: peer.name.clone(),
+                            order,
+                            credentials: Some(Credentials { passes: self.secrets.keys().passes_for(url), ..Credentials::default() }),
+                            ..self.sender.clone()
+                        };
+                        // A pass reveals no secret, so the password itself is only for a member that cannot check these passes.
+                        return match (call_on(channel.clone(), request.clone(), limit).await, &self.secrets.password) {
+                            (Err(Failure::NoSecret), Some(Password(password))) => {
+                                request.credentials.get_or_insert_default().root_password.clone_from(password);
+                                call_on(channel, request, limit).await
+                            }
+                            (outcome, _) => outcome,
+                        };
                     }
                     Ok(Err(status)) => status.message().clone_into(&mut failure),
                     Err(_) => failure = format!("{url}: no response"),

@@ -8,7 +8,7 @@
 //! cluster, or whether the two have diverged.
 //!
 //! An operator's order must carry the `initial-cluster-token`, and so must a request to join. The token keeps out commands meant for
-//! another deployment. It does not stop an attacker, who could send Raft messages too; only peer certificates do.
+//! another deployment. It does not stop an attacker; users do, through the port's [secrets](super::secrets), and so do peer certificates.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +17,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::directory;
-use super::peers::{Caller, Failure, is_stranger, listed};
+use super::peers::{Answer, Caller, Failure, is_stranger, listed};
+use super::secrets::{Admission, Secrets};
 use crate::api::peer::StandaloneHandler;
 use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
@@ -88,6 +89,8 @@ pub(crate) struct Port {
     is_auto: bool,
     pub(super) created: Instant,
     shared: Mutex<Shared>,
+    /// The lifecycle adds the password before the port opens.
+    secrets: Mutex<Secrets>,
     /// Lists the data from which this member could rebuild the cluster, and carries out an order to do so.
     pub(super) rebuilder: Rebuilder,
 }
@@ -105,6 +108,8 @@ struct Shared {
     former: Option<ServerProfile>,
     /// The peer URL of the last member with data that has called this process while it was empty, and the time of that call.
     witness: Option<(String, Instant)>,
+    /// The members with closed ports that last answered this process while it had no data, and the means to call them.
+    closed_peers: Option<(Vec<Peer>, ChannelConnector)>,
 }
 
 impl Port {
@@ -112,13 +117,14 @@ impl Port {
         let peers = listed(config);
         let entries = peers.iter().flat_map(|peer| peer.peer_urls.iter().map(|url| format!("{}={url},", peer.name)));
         let token = config.initial_cluster_token.clone();
-        let has_password = options.root_password.is_some() || options.root_password_file.is_some();
+        let has_password = options.has_root_password();
         // `member_id` serves only as a hash function, here and for `token_digest`.
         let settings = member_ids::member_id(entries.collect(), &format!("{token} {} {has_password}", options.restores), None);
 
         let own = peers.iter().filter(|peer| peer.name == config.name).flat_map(|peer| peer.peer_urls.clone());
         let peer_urls = own.chain(config.initial_advertise_peer_urls.iter().map(ToString::to_string)).collect();
 
+        let secrets = Mutex::new(Secrets::new(config));
         let config = config.clone();
         let rebuilder = Rebuilder::new(Sources::new(options.backups().cloned(), Arc::new(move || directory::former_members(&config))));
         Arc::new(Port {
@@ -131,13 +137,22 @@ impl Port {
             is_auto: options.is_auto,
             created: Instant::now(),
             shared: Mutex::default(),
+            secrets,
             rebuilder,
         })
     }
 
     /// Returns a client for the ports of other processes. Its calls carry this process's token digest.
     pub(super) fn caller(&self, connector: ChannelConnector) -> Caller {
-        Caller { connector, sender: Request { token_digest: self.token_digest, ..Request::default() } }
+        Caller { connector, sender: Request { token_digest: self.token_digest, ..Request::default() }, secrets: self.secrets() }
+    }
+
+    pub(super) fn secrets(&self) -> Secrets {
+        lock(&self.secrets).clone()
+    }
+
+    pub(super) fn set_secrets(&self, secrets: Secrets) {
+        *lock(&self.secrets) = secrets;
     }
 
     pub fn handler(self: &Arc<Self>) -> StandaloneHandler {
@@ -223,6 +238,15 @@ impl Port {
         lock(&self.shared).witness.clone().filter(|(_, at)| at.elapsed() < period).map(|(url, _)| url)
     }
 
+    /// Closes the port of a process without data like those of the members, because it could rebuild their cluster from backups.
+    pub(super) fn follow(&self, answers: &[Answer], connector: &ChannelConnector) {
+        let members = || answers.iter().filter(|answer| matches!(answer.state, Ok(State::Running(_) | State::Starting(_))));
+        if members().next().is_some() {
+            let closed: Vec<_> = members().filter(|answer| answer.details.is_closed).map(|answer| answer.peer.clone()).collect();
+            lock(&self.shared).closed_peers = (!closed.is_empty()).then(|| (closed, connector.clone()));
+        }
+    }
+
     /// Returns whether the reason has changed.
     pub(super) fn set_reason(&self, reason: &str) -> bool {
         lock(&self.shared).reason.replace(reason.into()).as_deref() != Some(reason)
@@ -231,8 +255,14 @@ impl Port {
     // ---- For callers
 
     async fn serve(&self, request: Request) -> Result<Response, Failure> {
-        let Request { peer_url, peer_name, member_id, order, profile, caller_urls, token, token_digest } = request;
         let member = self.member();
+        let (admission, is_trusted) = self.check_secrets(&request, member.as_deref()).await;
+        let vouches = match &request.forwarded {
+            Some(forwarded) => self.secrets().admit(&request.forwarded_url, forwarded, member.as_deref()).await == Admission::Proven,
+            None => false,
+        };
+        let is_from_operator = is_from_operator(&request);
+        let Request { peer_url, peer_name, member_id, order, profile, caller_urls, token, token_digest, .. } = request;
 
         // Refuse a call that was meant for another process, as when a cached name points to a reused address. The dialed URL must be in
         // this process's settings, or be this member's URL in the membership.
@@ -245,7 +275,6 @@ impl Port {
         }
 
         // Only an operator's command sends the token itself.
-        let is_from_operator = matches!(order, Some(Order::Shrink(_) | Order::Survey(_) | Order::Recover(_) | Order::Keep(_)));
         if (is_from_operator || token.is_some()) && token.as_ref() != Some(&self.token) {
             return Err(Failure::OtherToken);
         }
@@ -254,12 +283,19 @@ impl Port {
             return Err(TooOld::unnamed("the caller").into());
         }
 
-        // A new deployment at a reused address has another name or token than the member that the caller has lost.
+        if !is_trusted && order.as_ref().is_some_and(|order| !self.is_open_to_all(order, member.as_deref())) {
+            return Err(Failure::NoSecret);
+        }
+
+        // A new deployment at a reused address has another name or token than the member that the caller has lost. The caller needs no
+        // secret, because it only delays a new cluster, and a process without data may share none with its old one.
         let is_meant = token_digest == self.token_digest && self.listed.iter().any(|peer| peer.name == peer_name);
         if is_meant && profile.is_some() && self.empty().is_some() {
             lock(&self.shared).witness = Some((caller_urls.first().cloned().unwrap_or_default(), Instant::now()));
         }
 
+        // A profile can stop this member, or make it set its data aside. The member also polls the others itself, and trusts their answers.
+        let profile = profile.filter(|_| is_trusted);
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
             // Let the arbiter compare the two clusters (`meet`) only if they belong to one deployment. A *stranger*, a member of another
@@ -322,11 +358,12 @@ impl Port {
         }
 
         let (is_rebuilding, recovery_failure) = self.rebuilder.progress();
-        let state = Some(self.state(member_id));
+        let state = self.state(member_id);
+        let (state, recovery_failure) = if is_trusted { (state, recovery_failure) } else { (without_reasons(state), String::new()) };
         let Port { listed, token_digest, .. } = self;
         let profile = self.profile();
         Ok(Response {
-            state,
+            state: Some(state),
             added,
             listed: listed.clone(),
             profile,
@@ -335,7 +372,38 @@ impl Port {
             recovery_failure,
             token_digest: *token_digest,
             protocol: PROTOCOL,
+            is_closed: admission != Admission::Open,
+            vouches,
         })
+    }
+
+    /// Returns the verdict of this process's own secrets, and whether the caller is trusted. A process without data may share no secret
+    /// with its cluster, so it lets the members check an operator's.
+    async fn check_secrets(&self, request: &Request, member: Option<&Member>) -> (Admission, bool) {
+        let credentials = request.credentials.clone().unwrap_or_default();
+        let admission = self.secrets().admit(&request.peer_url, &credentials, member).await;
+        let has_data = member.is_some() || self.arbiter().is_some();
+        let closed_peers = lock(&self.shared).closed_peers.clone().filter(|_| !has_data);
+
+        let is_trusted = match (admission, closed_peers) {
+            (Admission::Proven, _) | (Admission::Open, None) => true,
+            (_, Some((peers, connector))) if is_from_operator(request) && self.peer_urls.contains(&request.peer_url) => {
+                let sender = Request { forwarded: Some(credentials), forwarded_url: request.peer_url.clone(), ..Request::default() };
+                Caller { sender, ..self.caller(connector) }.survey(&peers, None).await.iter().any(|answer| answer.details.vouches)
+            }
+            _ => false,
+        };
+        (admission, is_trusted)
+    }
+
+    /// Whether an order needs no secret. Only a process without data acts on `Reserve`. A process may join at the URLs of a member, or of
+    /// an entry of `initial-cluster`, because the leader calls it back there.
+    fn is_open_to_all(&self, order: &Order, member: Option<&Member>) -> bool {
+        let Order::Join(join) = order else { return matches!(order, Order::Reserve(_)) };
+        let members = member.map(membership_of).unwrap_or_default();
+        let is_known =
+            |urls: Vec<String>| self.listed.iter().chain(&members).any(|peer| urls.iter().all(|url| peer.peer_urls.contains(url)));
+        checked_urls(&join.peer_urls).is_ok_and(is_known)
     }
 
     /// The state that this process reports. `caller` is the caller's member id, or 0 if it has none.
@@ -374,7 +442,7 @@ impl Port {
 
         // Call back: the process that answers must be the one that has asked to join. If there are former members, call their URLs, which
         // overlap the joiner's. The answers then also show that those members no longer run.
-        let caller = Caller { connector: member.transport().connector().clone(), sender: Request::default() };
+        let caller = Caller { sender: Request::default(), ..self.caller(member.transport().connector().clone()) };
         for answer in caller.survey(if former.is_empty() { std::slice::from_ref(&joiner) } else { &former }, None).await {
             match answer.state {
                 Ok(State::Joining(found)) if found == attempt => {}
@@ -409,6 +477,19 @@ impl Port {
 
         let resolution = resolution.ok_or("the order lacks the operator's decision")?;
         self.rebuilder.accept(&source, resolution, &self.profile().unwrap_or_default()).map_err(|err| err.to_string())
+    }
+}
+
+fn is_from_operator(request: &Request) -> bool {
+    matches!(request.order, Some(Order::Shrink(_) | Order::Survey(_) | Order::Recover(_) | Order::Keep(_)))
+}
+
+/// Removes the texts, which may name the backup store.
+fn without_reasons(state: State) -> State {
+    match state {
+        State::Empty(empty) => State::Empty(Empty { reason: "see its log".into(), ..empty }),
+        State::Running(running) => State::Running(Running { recovery_failure: String::new(), ..running }),
+        other => other,
     }
 }
 

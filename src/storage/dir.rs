@@ -11,6 +11,7 @@
 //!     verdict                 whether this cluster joins another after a recovery, or has diverged from it; see `verdict_file`
 //!     backup-store            the backup directory in which the member has seen its continuous backup
 //!     peers                   the last known addresses of the other members
+//!     peer-key                a copy of the cluster's peer key, for use while the state is closed or damaged
 //!     lost-entries            the term and index of an entry that the member acknowledged and then lost; restricts its votes
 //!     older-cluster           a peer knows this member with earlier data; see `member::older_cluster`
 //!     retained-since          a revision and its time, for periodic compaction
@@ -73,6 +74,7 @@ const IDENTITY: &str = "identity";
 const REMOVED: &str = "removed";
 const FORCED: &str = "forced";
 const PEERS: &str = "peers";
+const PEER_KEY: &str = "peer-key";
 const LOST_ENTRIES: &str = "lost-entries";
 const REBUILDING: &str = "rebuilding";
 
@@ -247,6 +249,11 @@ impl DataDir {
         self.identity.as_ref().map_or(Ok(()), |identity| log_dir::claim(&self.member, &self.wal, identity.as_log_owner()))
     }
 
+    /// See [`peer_key`].
+    pub fn peer_key(&self) -> Result<Option<Vec<u8>>> {
+        peer_key(&self.member)
+    }
+
     /// The last known ids and peer URLs of the other members, or `None` if they are unknown.
     pub fn peers(&self) -> Option<Vec<(u64, Vec<String>)>> {
         let path = self.member.join(PEERS);
@@ -411,6 +418,28 @@ pub(crate) fn incoming(member: &Path, id: u64) -> PathBuf {
 /// `Io`; the file is then unchanged.
 pub(crate) fn set_peers(member: &Path, peers: &[(u64, Vec<String>)]) -> Result<()> {
     write_whole(member, PEERS, encode_peers(peers).as_bytes())
+}
+
+/// The peer key in a `member` directory.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn peer_key(member: &Path) -> Result<Option<Vec<u8>>> {
+    let path = member.join(PEER_KEY);
+    read_existing(&path).map_err(|err| Error::io("read", &path, err))
+}
+
+/// Stores or removes the peer key in a `member` directory.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn set_peer_key(member: &Path, key: Option<&[u8]>) -> Result<()> {
+    let path = member.join(PEER_KEY);
+    match key {
+        _ if peer_key(member).is_ok_and(|stored| stored.as_deref() == key) => Ok(()),
+        Some(key) => write_whole(member, PEER_KEY, key),
+        None => fs::remove_file(&path).map_err(|err| Error::io("remove", &path, err)),
+    }
 }
 
 /// The damaged states that were set aside, with their numbers, oldest first.

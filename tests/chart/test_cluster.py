@@ -100,7 +100,7 @@ class Installation(ReleaseTest):
         self.settle(3)
         self.put("key", "kept")
         before = self.contents()
-        self.refuses("does not close an existing cluster", auth={"rbac": {"rootPassword": "late"}})
+        self.refuses("would lock the clients of an existing cluster out", auth={"rbac": {"rootPassword": "late"}})
 
         invalid = [{"name": "ETCD_AUTO_COMPACTION_RETENTION", "value": "invalid"}]
         self.deploy("--wait=false", extraEnvVars=invalid, updateStrategy={"type": "OnDelete"})

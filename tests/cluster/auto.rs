@@ -3,12 +3,13 @@
 mod access;
 mod divergence;
 mod maintenance;
+mod peer_key;
 
 use std::fs;
 use std::process::Command;
 
 use harness::certificates::Ca;
-use harness::users::{User, settled};
+use harness::users::User;
 use harness::{Cluster, Kind, Member, TIMEOUT, eventually, http1, outcome, until, until_logged};
 
 const PASSWORD: &str = "open sesame";
@@ -82,7 +83,7 @@ fn has_data_aside(member: &Member) -> bool {
 }
 
 async fn root(member: &Member) -> User {
-    settled(async || User::log_in(&member.client().reconnect().channel(), "root", PASSWORD).await).await.unwrap()
+    eventually("a login", TIMEOUT, async || User::log_in(&member.client().reconnect().channel(), "root", PASSWORD).await).await
 }
 
 #[tokio::test]
@@ -300,11 +301,11 @@ async fn new_cluster_serves_no_client_before_it_has_its_root_password() {
         member.variables.push(("ETCD_ROOT_PASSWORD_FILE", file.clone().into()));
     }
 
-    // The second start has data, but still belongs to a new cluster.
+    // The second start has data, but no users yet.
     for _ in 0..2 {
         cluster[0].kill();
         cluster[0].spawn();
-        until_waiting(&cluster[0], "this new member").await;
+        until_waiting(&cluster[0], "a root password is set").await;
     }
     let gateway = http1::request(
         cluster[0].client().address(),
@@ -323,13 +324,7 @@ async fn new_cluster_serves_no_client_before_it_has_its_root_password() {
 }
 
 #[tokio::test]
-async fn root_password_changes_no_existing_cluster() {
-    let mut open = Member::start(Kind::subject(), &[]).await;
-    open.variables.push(("ETCD_ROOT_PASSWORD", PASSWORD.into()));
-    open.restart().await;
-    until_logged("authentication is disabled", || open.recent_log()).await;
-    put(&open, "anonymous").await;
-
+async fn root_password_changes_no_cluster_that_has_users() {
     let mut cluster = cluster(1);
     for password in [PASSWORD, "another"] {
         cluster[0].kill();
@@ -354,7 +349,8 @@ async fn wiped_cluster_restores_itself_with_its_users() {
         member.add_flag(format!("--backup-store={}", store.display()));
         member.add_flag("--backup-continuous=100ms");
         member.add_flag("--restore=auto");
-        member.spawn_with(&[&format!("--root-password={PASSWORD}")]);
+        member.variables.push(("ETCD_ROOT_PASSWORD", PASSWORD.into()));
+        member.spawn();
     }
 
     // A missing directory may be a missing mount.
@@ -379,7 +375,9 @@ async fn wiped_cluster_restores_itself_with_its_users() {
 
     cluster.iter_mut().for_each(wipe);
     cluster.iter_mut().for_each(|member| member.spawn_with(&["--restore=never"]));
-    until_waiting(&cluster[1], &format!("run `quorate restore {} --latest --rejoin", store.display())).await;
+    until_waiting(&cluster[1], "run `quorate restore STORE --latest --rejoin").await;
+    assert!(!get(&cluster[1], "/status.json").unwrap().body.contains(store.to_str().unwrap()));
+    until_logged(&format!("run `quorate restore {} --latest", store.display()), || cluster.iter().map(Member::recent_log).collect()).await;
 
     // A share that is mounted too late looks like an empty store.
     let hidden = store.with_extension("hidden");

@@ -1,17 +1,17 @@
-//! Enabling authentication on the data of the first release, which had no users, and with a member down.
+//! Enabling authentication on the data of the first release, which had no users, and with a member down; upgrading a cluster with users.
 
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use harness::TIMEOUT;
 use harness::pb::*;
-use harness::users::{ROOT_PASSWORD, User, changed};
+use harness::users::{ROOT_PASSWORD, User, changed, enable, settled};
+use harness::{TIMEOUT, until, until_logged};
 use quorate::ApplyError;
 use quorate::proto::authpb::permission::Type;
 use tonic::Code;
 
-use crate::member::{Member, current};
+use crate::member::{Member, current, released, start_member};
 
 /// Makes password hashing fast.
 const CHEAP: &str = "--bcrypt-cost=4";
@@ -104,5 +104,55 @@ async fn adding_first_user_needs_only_a_quorum() {
     while let Err(err) = changed(ApplyError::UserAlreadyExist, async || user.add_user("root", ROOT_PASSWORD).await).await {
         assert!(began.elapsed() < TIMEOUT, "{err:?}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
+async fn cluster_with_users_serves_through_its_upgrade_and_then_refuses_a_stranger() {
+    const SUBNET: &str = "127.83.61";
+    let dir = tempfile::Builder::new().prefix("quorate-users-").tempdir().unwrap();
+    let start = |program: &Path, at| start_member(program, dir.path(), SUBNET, at, &[CHEAP]);
+    let mut members: Vec<Member> = (0..3).map(|at| start(&released(), at)).collect();
+    for member in &mut members {
+        member.ready().await;
+    }
+    let nobody = User::nobody(&members[0].ready().await.channel);
+    settled(async || nobody.add_user("root", ROOT_PASSWORD).await).await.unwrap();
+    enable(&nobody).await;
+
+    let write_through = async |at: usize| {
+        let root = log_in(&format!("http://{SUBNET}.{}:2379", at + 1), "root", ROOT_PASSWORD).await;
+        settled(async || root.put("key", "secret").await).await.unwrap();
+    };
+    let has_key = |at: usize| dir.path().join(format!("m{at}/member/peer-key")).exists();
+    for at in 0..3 {
+        members.remove(at).stop().await;
+        // A member that is down may return with the old release.
+        write_through((at + 1) % 3).await;
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        assert!(!(0..3).any(has_key));
+
+        members.insert(at, start(&current(), at));
+        for at in 0..3 {
+            write_through(at).await;
+        }
+    }
+    until("all members have the key", async || (0..3).all(has_key)).await;
+
+    let own = format!("http://{SUBNET}.9");
+    let args = [
+        "--name=x".to_owned(),
+        format!("--data-dir={}", dir.path().join("x").display()),
+        format!("--listen-client-urls={own}:2379"),
+        format!("--listen-peer-urls={own}:2380"),
+        format!("--initial-cluster=m0=http://{SUBNET}.1:2380,m1=http://{SUBNET}.2:2380,m2=http://{SUBNET}.3:2380,x={own}:2380"),
+        "--initial-cluster-state=auto".to_owned(),
+    ];
+    let log = dir.path().join("x.log");
+    let _stranger = Member::spawn(&current(), &args, &[], &own, log.clone());
+    until_logged("needs root's password", || std::fs::read_to_string(&log).unwrap_or_default()).await;
+    for at in 0..3 {
+        write_through(at).await;
     }
 }

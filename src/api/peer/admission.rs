@@ -4,7 +4,8 @@
 //! A caller is refused if it belongs to another cluster, addresses a different member, or was removed. The status is FAILED_PRECONDITION,
 //! with a message that names both sides; an unsuitable certificate gets PERMISSION_DENIED. A joining node does not know the ids yet, so two
 //! calls are allowed without them: Members, and the service with which standalone members find their cluster. The bootstrap messages of
-//! embedded nodes (`Say`) carry no ids either; they are signed instead.
+//! embedded nodes (`Say`) carry no ids either; they are signed instead. While users are on, a caller with ids also needs a
+//! [pass](crate::net::peer::PeerKeys), which is checked afterwards, so that a removed member learns of its removal in any case.
 //!
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader

@@ -9,9 +9,9 @@ use super::output::printable;
 use super::{recover, run_command};
 
 pub fn run(command: ClusterCommand) -> ExitCode {
-    let ClusterCommand { config, previous_cluster, operation, keep, .. } = command;
+    let ClusterCommand { config, standalone, previous_cluster, operation, keep, .. } = command;
     run_command(async {
-        let outcome = execute(&ClusterAdmin::new(config, &previous_cluster)?, operation, keep.as_deref()).await;
+        let outcome = execute(&ClusterAdmin::new(config, &previous_cluster)?.with_password(&standalone)?, operation, keep.as_deref()).await;
         Ok(outcome.map(|text| printable(&text)).map_err(|refusal| printable(&refusal)))
     })
 }

@@ -144,7 +144,7 @@ impl ClusterMembership {
 
         let name = self.ctx.identity.name.clone();
         let incarnation = self.ctx.identity.incarnation;
-        let own = MemberAttributes { id, name, client_urls, incarnation, knows_users: true };
+        let own = MemberAttributes { id, name, client_urls, incarnation, knows_users: true, knows_peer_key: true };
 
         let mut metrics = self.ctx.raft.metrics();
         loop {

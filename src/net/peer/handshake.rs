@@ -50,16 +50,17 @@ pub(super) enum DialError {
 }
 
 /// Opens a stream to a member.
-pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64, lane: Lane) -> Result<Opened, DialError> {
+pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, own: Hello) -> Result<Opened, DialError> {
+    let to = own.to;
     let failed = |reason: &dyn std::fmt::Display| DialError::Failed(Status::unavailable(format!("{url}: {reason}")));
     let dialing = async {
         let parsed: Url = url.parse().map_err(|err| failed(&err))?;
         let socket = connect(local, resolver, &parsed, to).await.map_err(|err| failed(&err))?;
         let mut socket = socket.ok_or(DialError::NoUpgrade)?;
         let mut decoder = Decoder::default();
-        send(&mut socket, kind::HELLO, &local.hello(to, lane)).await.map_err(|err| failed(&err))?;
+        send(&mut socket, kind::HELLO, &own).await.map_err(|err| failed(&err))?;
         let hello = receive_hello(&mut socket, &mut decoder).await.map_err(|err| failed(&err))?.map_err(DialError::Failed)?;
-        if (hello.from, hello.lane()) != (to, lane) {
+        if (hello.from, hello.lane) != (to, own.lane) {
             return Err(failed(&format_args!("expected member {to:x}, but member {:x} responded", hello.from)));
         }
         Ok(Opened { socket, decoder, hello })

@@ -94,6 +94,8 @@ struct State {
     /// The time at which a large unary call to the member last succeeded.
     large_call: Option<Instant>,
     release: Option<release::Checked>,
+    /// The [pass](super::key) that the member has last granted for calling it.
+    granted_pass: u64,
 }
 
 impl State {
@@ -132,7 +134,7 @@ enum Carrier {
 impl Link {
     pub(super) fn start(id: u64, local: Arc<Local>) -> Arc<Link> {
         // If the local member dials no streams, the link uses unary calls from the start.
-        let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.to_member(id))));
+        let unary = local.caller_only.is_some().then(|| LANES.map(|_| PeerChannel::new(local.connector.to_member(id))));
         let link = Arc::new(Link {
             id,
             resolver: local.resolver(),
@@ -273,6 +275,21 @@ impl Link {
     }
 
     // ---- Calls
+
+    /// The hello with which this member calls. The answer to a hello has no passes, because the caller may not own the member's address.
+    fn hello(&self, lane: Lane) -> Hello {
+        let mut hello = self.local.hello(self.id, lane);
+        hello.granted_pass = lock(&self.state).granted_pass;
+        let keys = self.local.handler().map_or_else(|_| self.local.caller_only.clone().unwrap_or_default(), |handler| handler.keys());
+        keys.sign(&mut hello);
+        hello
+    }
+
+    pub(super) fn note_grant(&self, hello: &Hello) {
+        if hello.return_pass != 0 {
+            lock(&self.state).granted_pass = hello.return_pass;
+        }
+    }
 
     /// Returns a route for a lane. If the lane has no route, dials the member immediately.
     ///
@@ -570,7 +587,7 @@ impl Route {
         let link = self.link.clone();
         Box::pin(async move {
             let sent = request.0.len();
-            let hello = link.local.hello(link.id, method.lane());
+            let hello = link.hello(method.lane());
             let response = unary::call_encoded(&mut channel, Some(&hello), method, request, limit).await.map(|response| response.0);
 
             if response.as_ref().is_ok_and(|response| sent + response.len() >= ping::LARGE_CALL_BYTES) {

@@ -32,6 +32,14 @@ impl Handler for Member {
         Ok(())
     }
 
+    fn check_passes(&self, _: &Hello) -> Result<(), Status> {
+        Ok(())
+    }
+
+    fn keys(&self) -> PeerKeys {
+        PeerKeys::default()
+    }
+
     fn complete(&self, _: &mut Hello) {}
 
     fn serve(&self, _: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>> {

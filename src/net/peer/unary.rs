@@ -35,6 +35,12 @@ pub(crate) const TO_INCARNATION: &str = "quorate-to-incarnation";
 const HAS_LEADER: &str = "quorate-has-leader";
 const FIRST_CLUSTER: &str = "quorate-first-cluster";
 
+/// The headers with its passes, unless they are 0.
+const KEY_PASS: &str = "quorate-key-pass";
+const PASSWORD_PASS: &str = "quorate-password-pass";
+const GRANTED_PASS: &str = "quorate-granted-pass";
+const RETURN_PASS: &str = "quorate-return-pass";
+
 /// The slowest link speed to allow for. A unary call reports no progress, so its timeout is extended by the time needed to send the request
 /// at this speed.
 const SLOW_BYTES_PER_SECOND: f64 = (64 << 10) as f64;
@@ -48,6 +54,10 @@ fn to_headers(hello: &Hello) -> HeaderMap {
         (TO_INCARNATION, hello.to_incarnation),
         (HAS_LEADER, hello.has_leader.into()),
         (FIRST_CLUSTER, hello.first_cluster),
+        (KEY_PASS, hello.key_pass),
+        (PASSWORD_PASS, hello.password_pass),
+        (GRANTED_PASS, hello.granted_pass),
+        (RETURN_PASS, hello.return_pass),
     ];
     let ids = [(CLUSTER, hello.cluster), (FROM, hello.from), (TO, hello.to)].into_iter();
     let ids = ids.chain(optional.into_iter().filter(|(_, value)| *value != 0));
@@ -75,6 +85,10 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Hello>, Status>
         to_incarnation: optional(TO_INCARNATION)?,
         has_leader: optional(HAS_LEADER)? != 0,
         first_cluster: optional(FIRST_CLUSTER)?,
+        key_pass: optional(KEY_PASS)?,
+        password_pass: optional(PASSWORD_PASS)?,
+        granted_pass: optional(GRANTED_PASS)?,
+        return_pass: optional(RETURN_PASS)?,
         ..Hello::default()
     }))
 }
@@ -108,9 +122,9 @@ pub(super) async fn call_encoded(
     *request.metadata_mut() = MetadataMap::from_headers(hello.map(to_headers).unwrap_or_default());
     request.set_timeout(limit);
     let response = channel.unary(method.path(), request, MESSAGE_BYTES_MAX, limit);
-    // Only `FailedPrecondition`, with which the peer port refuses a caller, proves that the call had no effect.
+    // Only the codes with which the peer port refuses a caller prove that the call had no effect.
     response.await.map_err(|status| match status.code() {
-        Code::FailedPrecondition => CallError::Unserved(status),
+        Code::FailedPrecondition | Code::Unauthenticated => CallError::Unserved(status),
         _ => CallError::Failed(status),
     })
 }

@@ -16,7 +16,7 @@ use super::build::tests::{apply, commands, open, open_on, tempdir};
 use super::fetch::FetchError;
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::frame::{Decoder, Header, kind};
-use crate::net::peer::{Handler, Method, Transport};
+use crate::net::peer::{Handler, Method, PeerKeys, Transport};
 use crate::net::tls::ClientCertificate;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::proto::internal::{LogId, Member, command::Op};
@@ -45,6 +45,14 @@ struct AdmitsAll;
 impl Handler for AdmitsAll {
     fn admit(&self, _: &Hello) -> Result<(), Status> {
         Ok(())
+    }
+
+    fn check_passes(&self, _: &Hello) -> Result<(), Status> {
+        Ok(())
+    }
+
+    fn keys(&self) -> PeerKeys {
+        PeerKeys::default()
     }
 
     fn check_certificate(&self, _: &Hello, _: &ClientCertificate) -> Result<(), Status> {

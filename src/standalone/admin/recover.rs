@@ -10,24 +10,27 @@
 
 use std::time::Duration;
 
-use super::{ClusterAdmin, STALL_TIMEOUT, failures, names};
+use super::{ClusterAdmin, OTHER_SECRET, STALL_TIMEOUT, failures, names};
 use crate::backup::Watch;
 use crate::error::{Error, Result};
-use crate::proto::recovery::{LogEnd, Source, SurveyRequest};
+use crate::proto::recovery::{Inventory, LogEnd, Source, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Keep, Peer, Recover, Starting};
+use crate::proto::standalone::{Keep, Peer, Recover, Response, Starting};
 use crate::recovery::driver::{self, Observation, Progress, Transport};
 use crate::recovery::plan::{self, Action, Choice, Participant, Plan, Refusal};
 use crate::recovery::report::{Outline, explain};
 use crate::runtime::tasks::join_few;
 use crate::standalone::decision::evidence_of_quorum;
-use crate::standalone::peers::Answer;
+use crate::standalone::peers::{Answer, Failure};
 use crate::storage::replace::MEMBER;
 use crate::util::member_ids;
 
 /// How long a member may take to list its sources, or to commit a choice.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
+
+const UNLISTED: &str = "it has not listed its backups, because users are on, and it cannot check this command's secret; start a member \
+                        with data, or give this one and the command the same ETCD_ROOT_PASSWORD";
 
 /// A proposed recovery, for the operator to confirm.
 pub struct RecoveryPlan {
@@ -118,6 +121,15 @@ impl ClusterAdmin {
                 // The process is still reading the store, so ask again.
                 Ok(response) if response.inventory.as_ref().is_some_and(|found| found.is_partial) => {}
                 Ok(response) => return Ok(Answer::new(&first.peer, Ok(response))),
+                // No member with data has vouched for the command. The recovery does not need this process, so the plan only warns.
+                Err(Failure::NoSecret) if matches!(first.state, Ok(State::Empty(_))) => {
+                    let warnings = vec![UNLISTED.into()];
+                    let inventory = Some(Inventory { warnings, ..Inventory::default() });
+                    return Ok(Answer { details: Response { inventory, ..first.details.clone() }, ..first.clone() });
+                }
+                Err(why @ Failure::NoSecret) => {
+                    return Err(format!("cannot recover: {} refuses the command: {why}{OTHER_SECRET}", first.peer.name));
+                }
                 Err(why) => {
                     let name = &first.peer.name;
                     return Err(format!("cannot recover: {name} answers, but has not reported its data ({why}); try again, or stop it"));

@@ -68,6 +68,12 @@ pub(crate) fn hash(password: &[u8], cost: u32) -> Result<Vec<u8>> {
     Ok(bcrypt::hash(password, cost, salt.to_be_bytes()).into_bytes())
 }
 
+/// A secret that all processes with this password share. Guessing the password from it is as slow as from a stored hash.
+pub(crate) fn derive_secret(password: &[u8]) -> String {
+    const COST: u32 = 10;
+    bcrypt::hash(first(password, PASSWORD_BYTES_MAX), COST, *b"quorate peer key")
+}
+
 /// Whether a password matches a hash. This is slow, and takes the same time whether or not the password matches: see
 /// [`PasswordPool::verify`].
 pub(crate) fn verify(password: &[u8], hash: &[u8]) -> bool {

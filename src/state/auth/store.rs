@@ -42,6 +42,7 @@ pub(crate) const ROOT: &str = "root";
 pub(crate) const META_AUTH: &[u8] = b"auth/";
 pub(crate) const META_ENABLED: &[u8] = b"auth/enabled";
 const META_REVISION: &[u8] = b"auth/revision";
+pub(crate) const META_PEER_KEY: &[u8] = b"auth/peer-key";
 const META_USER: &[u8] = b"auth/user/";
 const META_ROLE: &[u8] = b"auth/role/";
 /// A user or role that is too large for one entry is stored in parts. The first part has the usual name. Each further part, a *continuation
@@ -97,6 +98,8 @@ enum Access {
 pub(crate) struct AuthStore {
     is_enabled: bool,
     revision: u64,
+    /// The secret of the cluster's peer ports. It exists only while authentication is enabled, because anyone can read an open store.
+    peer_key: Option<Bytes>,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
     /// Each role's keys, derived from `roles`.
@@ -111,7 +114,7 @@ impl Default for AuthStore {
         let roles = BTreeMap::new();
         let keys = BTreeMap::new();
         let parts = BTreeMap::new();
-        AuthStore { is_enabled: false, revision: FIRST_REVISION, users, roles, keys, parts }
+        AuthStore { is_enabled: false, revision: FIRST_REVISION, peer_key: None, users, roles, keys, parts }
     }
 }
 
@@ -128,6 +131,8 @@ impl AuthStore {
             // There is nothing to load: the marker exists exactly when the auth revision is above `FIRST_REVISION`.
         } else if name == META_ENABLED {
             self.is_enabled = true;
+        } else if name == META_PEER_KEY {
+            self.peer_key = Some(Bytes::copy_from_slice(value));
         } else if name == META_REVISION {
             let bytes = <[u8; 8]>::try_from(value.as_ref()).map_err(|_| "the auth revision is not 8 bytes long".to_owned())?;
             self.revision = u64::from_be_bytes(bytes);
@@ -190,7 +195,8 @@ impl AuthStore {
         let roles = self.roles.iter().flat_map(|(name, role)| in_parts(&stored_name(META_ROLE, name), role, 0));
         // With an `old_len` of 0, `in_parts` yields no deletions, so this only unwraps the values.
         let parts = users.chain(roles).filter_map(|(name, value)| Some((name, value?)));
-        enabled.into_iter().chain(revision.into_iter().flatten()).chain(parts)
+        let peer_key = self.peer_key.clone().map(|key| (META_PEER_KEY.to_vec(), key));
+        enabled.into_iter().chain(peer_key).chain(revision.into_iter().flatten()).chain(parts)
     }
 
     fn stored_revision(&self) -> StoredPair {
@@ -242,8 +248,21 @@ impl AuthStore {
         self.revision
     }
 
+    pub fn peer_key(&self) -> Option<&Bytes> {
+        self.peer_key.as_ref()
+    }
+
+    pub fn lacks_peer_key(&self) -> bool {
+        self.is_enabled && self.peer_key.is_none()
+    }
+
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
+    }
+
+    pub fn password_tag(&self, name: &str) -> Option<PasswordTag> {
+        let digest = Sha256::digest(&self.users.get(name)?.password);
+        digest.first_chunk().map(|bytes| PasswordTag(u64::from_be_bytes(*bytes)))
     }
 
     pub fn role(&self, name: &str) -> Option<&Role> {
@@ -299,7 +318,8 @@ impl AuthStore {
             Change::Disable(_) => {
                 self.is_enabled = false;
                 self.revision += 1;
-                vec![(META_ENABLED.to_vec(), None)]
+                let peer_key = self.peer_key.take().map(|_| (META_PEER_KEY.to_vec(), None));
+                [(META_ENABLED.to_vec(), None)].into_iter().chain(peer_key).collect()
             }
             Change::UserAdd(request) => self.add_user(request)?,
             Change::UserDelete(request) => {
@@ -337,6 +357,11 @@ impl AuthStore {
             }
         }
         Ok(stored)
+    }
+
+    /// Takes a peer key, if the store lacks one. Returns the entry to store.
+    pub fn offer_peer_key(&mut self, key: &[u8]) -> Option<StoredChange> {
+        self.lacks_peer_key().then(|| (META_PEER_KEY.to_vec(), Some(self.peer_key.insert(Bytes::copy_from_slice(key)).clone())))
     }
 
     fn enable(&mut self) -> Result<Vec<StoredChange>, ApplyError> {

@@ -177,7 +177,7 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
         }
         NodeWarning::DiskFull(_) => full_client(node),
         NodeWarning::StoreOpen(_) => {
-            let action = "Give all clients their logins, and run `etcdctl user add root` with that password, and `etcdctl auth enable`. Or unset it.";
+            let action = "Run `etcdctl auth enable`. To keep the store open, unset the password on all members before one restarts.";
             warning(id, "Authentication is disabled, although a password is set", detail, action)
         }
         NodeWarning::PasswordRefused(_) => {

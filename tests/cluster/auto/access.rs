@@ -1,10 +1,13 @@
-//! The token of `quorate cluster`, and a root password that is not in effect.
+//! The token of `quorate cluster`, and the effects of a root password in the settings.
 
 use std::process::Command;
 
+use harness::pb::{AuthDisableRequest, AuthUserAddRequest};
 use harness::users::{User, settled};
-use harness::{Member, TIMEOUT, binary, eventually, outcome, until_logged};
+use harness::{Member, TIMEOUT, binary, eventually, http1, outcome, until, until_logged};
+use quorate::proto::authpb::UserAddOptions;
 use serde_json::Value;
+use tokio::net::TcpSocket;
 
 use super::{PASSWORD, assert_cluster, cluster, command, list, root, start_with_key, until_ready, wipe};
 
@@ -42,12 +45,61 @@ async fn command_with_another_token_has_no_effect() {
 }
 
 #[tokio::test]
-async fn password_for_a_store_without_users_is_a_problem() {
+async fn password_closes_a_used_store() {
+    let mut cluster = cluster(3);
+    start_with_key(&mut cluster).await;
+    let nobody = User::nobody(&cluster[1].client().reconnect().channel());
+    nobody.add_user("root", "chosen by anyone").await.unwrap();
+
+    cluster[0].stop().await;
+    cluster[0].variables.push(("ETCD_ROOT_PASSWORD", PASSWORD.into()));
+    cluster[0].spawn();
+    until("anonymous reads are refused", async || {
+        cluster[0].client().reconnect().get_serializable("key").await.unwrap_err().message().contains("user name is empty")
+    })
+    .await;
+    let root = root(&cluster[0]).await;
+    assert_eq!(root.get("key").await.unwrap().unwrap(), "kept");
+
+    root.auth().auth_disable(AuthDisableRequest {}).await.unwrap();
+    until_problem(&cluster[0], "", "store-open").await;
+}
+
+#[tokio::test]
+async fn password_replaces_a_root_that_could_not_log_in() {
     let mut cluster = cluster(1);
     start_with_key(&mut cluster).await;
+    let options = Some(UserAddOptions { no_password: true });
+    let request = AuthUserAddRequest { name: "root".into(), options, ..Default::default() };
+    User::nobody(&cluster[0].client().channel()).auth().user_add(request).await.unwrap();
+
+    cluster[0].stop().await;
     cluster[0].variables.push(("ETCD_ROOT_PASSWORD", PASSWORD.into()));
-    cluster[0].restart().await;
-    until_problem(&cluster[0], "", "store-open").await;
+    cluster[0].spawn();
+    assert_eq!(root(&cluster[0]).await.get("key").await.unwrap().unwrap(), "kept");
+}
+
+#[tokio::test]
+async fn monitoring_port_shows_other_machines_only_a_summary() {
+    let mut cluster = cluster(1);
+    let address = harness::free_addresses(1)[0];
+    cluster[0].add_flag(format!("--listen-metrics-urls=http://{address}"));
+    cluster[0].variables.push(("ETCD_ROOT_PASSWORD", PASSWORD.into()));
+    cluster[0].spawn();
+    until_ready(&cluster).await;
+
+    let page = async |from: [u8; 4], login: &str| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((from, 0).into()).unwrap();
+        http1::exchange(socket.connect(address).await.unwrap(), &(http1::get("/status.json") + login), "").await.unwrap()
+    };
+    // A service mesh relays other machines from this address.
+    let relay = [127, 0, 0, 6];
+    let summary = page(relay, "").await;
+    assert!(summary.status == 200 && summary.body.contains(r#""state":""#) && !summary.body.contains("http://"), "{summary:?}");
+    assert!(page([127, 0, 0, 1], "").await.body.contains("http://"));
+    assert!(page(relay, "\r\nAuthorization: Basic cm9vdDpvcGVuIHNlc2FtZQ==").await.body.contains("http://"));
+    assert_eq!(page(relay, "\r\nAuthorization: Basic cm9vdDp3cm9uZw==").await.status, 401);
 }
 
 #[tokio::test]

@@ -121,7 +121,7 @@
   {{- if ne (get $before "ETCD_INITIAL_CLUSTER_TOKEN") $.Values.initialClusterToken }}
     {{- fail "initialClusterToken cannot change: a member joins only with the leader's token" }}
   {{- else if and (include "quorate.passwordSecret" $) (not (or $before.ETCD_ROOT_PASSWORD_FILE $auth.rbac.alreadyEnabled)) }}
-    {{- fail "auth.rbac.create does not close an existing cluster: run `etcdctl user add root` and `etcdctl auth enable`, then set auth.rbac.alreadyEnabled=true" }}
+    {{- fail "auth.rbac.create would lock the clients of an existing cluster out: give them logins, run `etcdctl user add root` and `etcdctl auth enable`, then set auth.rbac.alreadyEnabled=true" }}
   {{- end }}
 
   {{- /* A rollout begins with the last pod, and ignores those before it. So it is safe only if the pods that are down come last. */}}

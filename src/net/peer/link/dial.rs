@@ -114,6 +114,8 @@ impl Link {
     fn record_failure(&self, error: Status) {
         self.report_refusal(&error);
         let mut state = lock(&self.state);
+        // A member that asks for a pass is alive, and is about to dial this one.
+        state.is_suspect &= error.code() != Code::Unauthenticated;
         state.failures += 1;
         state.error = Some(error);
         // `condition` is the member's last report of its fitness. If unary calls carried it, nothing keeps it current any longer.
@@ -135,7 +137,7 @@ impl Link {
         let Some(&first) = lock(&self.state).missing_lanes().first() else { return Ok(()) };
         let url = self.url()?;
         let open = async |lane| {
-            let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
+            let opened = handshake::dial(&self.local, &self.resolver, &url, self.hello(lane)).await?;
             // Check the remote member's hello as if it had dialed in: `admit` checks that it may call this member, and `check_session` that
             // it runs as only one process. Report a refusal as `Unavailable`, because `FailedPrecondition` would mean that the remote
             // member has refused this one.
@@ -182,7 +184,7 @@ impl Link {
     pub(super) async fn probe(&self, url: String) -> Result<(PeerChannel, u32), Status> {
         let mut channel = self.channel();
         channel.connect(|| Ok(url)).await?;
-        let hello = self.local.hello(self.id, Lane::Control);
+        let hello = self.hello(Lane::Control);
         let limit = self.local.connector.connect_timeout;
         let response = unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
         Ok((channel, response.protocol))
@@ -191,7 +193,7 @@ impl Link {
     /// Probes the member with a unary call, and falls back to unary calls if the probe succeeds.
     async fn probe_unary(self: &Arc<Self>, url: String) -> Result<(), Status> {
         let (channel, protocol) = self.probe(url).await.map_err(|status| match status.code() {
-            Code::FailedPrecondition => status,
+            Code::FailedPrecondition | Code::Unauthenticated => status,
             code => {
                 let hint = "the address takes neither an HTTP/1.1 upgrade nor gRPC; a proxy between members must pass one of them";
                 Status::new(code, format!("{}; {hint}", status.message()))
@@ -224,7 +226,7 @@ impl Link {
             let Some(mut channel) = channel.filter(PeerChannel::is_open) else { continue };
             let link = self.clone();
             self.local.spawn(async move {
-                let hello = link.local.hello(link.id, lane);
+                let hello = link.hello(lane);
                 if unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), SILENCE).await.is_err() {
                     // A clone of a channel has its own state, so the lane's channel may still look open. Replace it with this clone. If the
                     // failure has closed the clone, that triggers a new dial.

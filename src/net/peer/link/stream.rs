@@ -63,6 +63,9 @@ const QUIET_INTERVALS: u32 = 2;
 /// The number of ping round trips that are remembered.
 const ROUND_TRIP_SAMPLES: usize = 4;
 
+/// The ping intervals for which a stream stays open after its caller has begun to need a pass.
+const PASS_GRACE_INTERVALS: u32 = 2;
+
 /// Maximum calls that one stream serves concurrently. Further calls are refused.
 const SERVED_MAX: usize = 4096;
 
@@ -98,6 +101,7 @@ struct State {
     /// The reason given in this side's goodbye; `None` until the goodbye is sent.
     goodbye: Option<Status>,
     has_peer_goodbye: bool,
+    lacks_pass_since: Option<Instant>,
     is_closed: bool,
     /// Ping intervals since the last received byte.
     quiet: u32,
@@ -410,8 +414,17 @@ impl Driver<'_> {
 
     /// Closes the stream gracefully if the peer may no longer call this member, for example because it was removed.
     fn check_admission(&self) {
-        if let Err(refusal) = self.link.local.handler().and_then(|handler| handler.admit(&self.stream.hello)) {
+        let Ok(handler) = self.link.local.handler().map_err(|refusal| self.link.retire(self.stream, refusal)) else { return };
+        if let Err(refusal) = handler.admit(&self.stream.hello) {
             self.link.retire(self.stream, refusal);
+        } else if !self.stream.is_outbound
+            && let Err(refusal) = handler.check_passes(&self.stream.hello)
+        {
+            // The stream is older than the cluster's key. It may be the only way to a member that has yet to learn that key.
+            let since = *lock(&self.stream.state).lacks_pass_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= PASS_GRACE_INTERVALS * self.link.local.ping_interval {
+                self.link.retire(self.stream, refusal);
+            }
         }
     }
 

@@ -57,6 +57,12 @@ spec:
             - name: QUORATE_PREVIOUS_CLUSTER
               valueFrom:
                 configMapKeyRef: {name: {{ include "quorate.fullname" $ }}-members, key: ETCD_INITIAL_CLUSTER, optional: true}
+            {{- /* The Secret may be new in this release. */}}
+            {{- with include "quorate.passwordSecret" $ }}
+            - name: ETCD_ROOT_PASSWORD
+              valueFrom:
+                secretKeyRef: {name: {{ quote . }}, key: {{ include "quorate.passwordKey" $ | quote }}, optional: true}
+            {{- end }}
             {{- include "quorate.env" (merge $tls $settings) | trim | nindent 12 }}
           resources: {{- include "quorate.clientResources" $ | nindent 12 }}
           volumeMounts:
