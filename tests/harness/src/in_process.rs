@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use quorate::config::ClusterState;
 use quorate::{Client, Config, Error, ErrorKind, Server};
 use tonic::transport::Channel;
 
@@ -15,8 +16,11 @@ pub fn ports() -> [u16; 3] {
     [(); 3].map(|()| free_port())
 }
 
+/// Configures one of three members. A test may stop one before the first election, so that election needs only a majority.
 pub fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
-    member_config(&dir.join(NAMES[at]), NAMES[at], ports[at], &[0, 1, 2].map(|at| (NAMES[at], ports[at])))
+    let mut config = member_config(&dir.join(NAMES[at]), NAMES[at], ports[at], &[0, 1, 2].map(|at| (NAMES[at], ports[at])));
+    config.initial_cluster_state = ClusterState::New;
+    config
 }
 
 /// Configures a member with this peer port. `cluster` has the names and peer ports of the initial members.
