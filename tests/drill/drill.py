@@ -241,9 +241,10 @@ class Drill:
         until("both sides have diverged", lambda: all(node.has_diverged() for node in self.servers))
 
         kept, other = self.random.sample([survivor, majority[0]], 2)
-        sides = {node: read_all(node) for node in (kept, other)}
+        # A diverged side refuses linearizable reads.
+        sides = {node: read_all(node, serializable=True) for node in (kept, other)}
         time.sleep(20 * INTERVAL)
-        assert all(read_all(node) == keys for node, keys in sides.items()), "a diverged side has taken writes"
+        assert all(read_all(node, serializable=True) == keys for node, keys in sides.items()), "a diverged side has taken writes"
         assert all(write.key in keys for write in shared for keys in sides.values()), "a side lacks a write that was saved before"
         found = sides[kept] | sides[other]
         assert all(write.key in found for write in self.load.acknowledged[before:]), "a write is on neither side"

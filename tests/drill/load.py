@@ -23,9 +23,9 @@ def value_of(key):
     return key.replace(KEY_MARK, VALUE_MARK).ljust(256, ".")
 
 
-def read_all(node):
+def read_all(node, serializable=False):
     """Returns the revision of each key, after checking its value."""
-    everything = {"key": encode("\0"), "range_end": encode("\0")}
+    everything = {"key": encode("\0"), "range_end": encode("\0"), "serializable": serializable}
     revisions = {}
     for found in until("a read of all keys", lambda: node.call("range", everything, TIMEOUT)).get("kvs", []):
         key = base64.b64decode(found["key"]).decode()
