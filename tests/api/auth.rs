@@ -5,6 +5,8 @@
 //! | `auth/random.rs` | Do random requests from random users get the same responses as from etcd? |
 //! | `auth/advisories.rs` | Are the vulnerabilities from etcd's security advisories absent? |
 //! | `auth/tokens.rs` | When is a token or a certificate accepted? |
+//! | `auth/strangers.rs` | Does every RPC and path of every port refuse a caller without a login? |
+//! | `auth/revocation.rs` | Does access end when it is taken away, and only then? |
 //! | `auth/faults.rs` | Do data and permissions survive when members are killed? |
 //!
 //! The expected behaviour is etcd's: with `QUORATE_REFERENCE_DIR` each test also runs against the reference. Releases before 3.7 lack some
@@ -18,7 +20,9 @@ mod faults;
 mod print;
 mod random;
 mod requests;
+mod revocation;
 mod side;
+mod strangers;
 mod tokens;
 mod watches;
 mod windows;

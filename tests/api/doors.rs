@@ -30,11 +30,11 @@ const PADDING_FIELD: u32 = 1000;
 const VARYING: &str = "clusterId memberId raftTerm raftIndex raftAppliedIndex dbSize dbSizeInUse token peerURLs";
 
 /// The calls of the script: the RPC, and its request.
-fn script() -> impl Iterator<Item = (&'static str, &'static str)> {
+pub fn script() -> impl Iterator<Item = (&'static str, &'static str)> {
     include_str!("doors.txt").lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(' '))
 }
 
-fn name_of(method: &MethodDescriptor) -> String {
+pub fn name_of(method: &MethodDescriptor) -> String {
     format!("{}.{}", method.parent_service().name(), method.name())
 }
 

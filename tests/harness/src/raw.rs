@@ -48,9 +48,23 @@ impl Decoder for RawCodec {
 
 /// Calls `path` (such as `/etcdserverpb.KV/Range`) with `message` and returns the bytes of the response.
 pub async fn unary(channel: &Channel, path: &'static str, message: Bytes) -> Result<Response<Bytes>, Status> {
+    unary_with(channel, path, &[], message).await
+}
+
+/// Like [`unary`], with headers.
+pub async fn unary_with(
+    channel: &Channel,
+    path: &str,
+    headers: &[(&'static str, String)],
+    message: Bytes,
+) -> Result<Response<Bytes>, Status> {
+    let mut request = Request::new(message);
+    for (name, value) in headers {
+        request.metadata_mut().insert(*name, value.parse().unwrap());
+    }
     let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
-    grpc.unary(Request::new(message), http::uri::PathAndQuery::from_static(path), RawCodec).await
+    grpc.unary(request, path.parse().unwrap(), RawCodec).await
 }
 
 /// Like [`unary`], with a token. The message is sent only after `before` completes.

@@ -37,7 +37,7 @@ impl TlsClient {
         TlsClient::from_pem(address, &ca, Some((&cert, &key)))
     }
 
-    pub(crate) fn from_pem(address: SocketAddr, ca: &str, identity: Option<(&str, &str)>) -> TlsClient {
+    pub fn from_pem(address: SocketAddr, ca: &str, identity: Option<(&str, &str)>) -> TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
