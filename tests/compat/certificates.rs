@@ -398,12 +398,13 @@ async fn revocation_list_of_version_1_and_system_cas_are_used() {
     std::fs::write(&script, format!("#!/bin/sh\nSSL_CERT_FILE={} exec {} \"$@\"\n", root.certificate.display(), quorate().display()))
         .unwrap();
     harness::moving::run(Path::new("chmod"), &["+x", script.to_str().unwrap()]);
-    let flags = ["--client-cert-auth".into(), format!("--client-crl-file={}", pki.path("crl").display())];
+    let crl = format!("--client-crl-file={}", pki.path("crl").display());
+    assert!(Server::start(&script, &own, &["--client-cert-auth".into(), crl.clone()]).await.is_none(), "any public CA would do");
+    let flags = ["--client-cert-auth".into(), crl, "--client-cert-allowed-hostname=127.0.0.1".into()];
     let server = Server::start(&script, &own, &flags).await.unwrap();
     let stranger = pki.issue(&LEAF, None);
     assert_eq!(
         [Some(&own), Some(&revoked), Some(&stranger), None].map(|client| server.answers(client, "1.3")),
         [true, false, false, false]
     );
-    assert!(server.member.log().contains("the system's CAs"));
 }
