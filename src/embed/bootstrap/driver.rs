@@ -39,7 +39,7 @@ use super::paxos::{
     ClusterView, Effect, EntryStatus, Mandate, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role,
 };
 use super::records::{self, Records};
-use super::report::{conflict, waiting_for};
+use super::report::{conflict, is_stray, waiting_for};
 use super::restoration::{InitialState, LocalRestore, Participant, RestoreTask};
 use super::saver::Saver;
 use crate::error::{Error, Result};
@@ -683,7 +683,8 @@ impl Core {
         let mut text = waiting_for(&self.paxos, &errors, &greeted);
         // `restore` is set if the backup store keeps an empty cluster from being bootstrapped. If enough nodes are up, that is the only
         // reason for the wait, and replaces the list of missing nodes.
-        let restore = if *self.restore_task.borrow() == RestoreTask::Idle { None } else { self.verdict.description() };
+        let is_idle = *self.restore_task.borrow() == RestoreTask::Idle;
+        let restore = if is_idle || is_stray(&self.paxos, &greeted) { None } else { self.verdict.description() };
         let cause = if restore.is_some() && self.paxos.has_enough_nodes() { WaitCause::Restore } else { WaitCause::Other };
         if let Some(restore) = &restore {
             text = if cause == WaitCause::Restore { restore.clone() } else { format!("{text}; {restore}") };

@@ -78,7 +78,17 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
     } else if greets_all && paxos.is_listed() == Some(false) {
         text += &format!("; this node itself, {at}, was not reached at any entry of JOIN: it can join a cluster, but not bootstrap one");
     }
+    if is_stray(paxos, greeted) {
+        text += ". If the cluster has moved, list its running machines in `JOIN`";
+    }
     text
+}
+
+/// Whether this node has found neither itself nor a ready node at the entries of `JOIN`. Such a node must advise no restore: its cluster
+/// may run elsewhere, and would never meet the restored one.
+pub(super) fn is_stray(paxos: &PaxosNode, greeted: &[bool]) -> bool {
+    let has_company = paxos.standings().into_iter().any(|status| matches!(status, EntryStatus::Ready(_)));
+    !greeted.contains(&false) && paxos.is_listed() == Some(false) && !has_company
 }
 
 /// Returns the message for a *conflict*: nodes of several clusters have answered, so this node joins none. `None` if there is no conflict.

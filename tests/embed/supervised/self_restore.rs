@@ -164,12 +164,21 @@ async fn store_alone_gets_each_write() {
 #[ignore = "slow"]
 async fn nodes_without_the_setting_wait_beside_their_backups() {
     let store = tempfile::tempdir().unwrap();
-    let mut fleet = plain_fleet(binary(), 3, 3, store.path());
+    let mut fleet = plain_fleet(binary(), 4, 3, store.path());
+    let (all, unlisted) = (fleet.all(), 3);
     fleet.set_all("KV_RESTORE", "");
-    fleet.start(&LISTED);
+    fleet.start(&all);
     save(&fleet, "value").await;
 
-    fleet.wipe(&LISTED);
+    // A node outside `JOIN` advises no restore, even after `quorate status` has greeted it.
+    fleet.wipe(&all);
+    fleet.start(&[unlisted]);
+    for _ in 0..2 {
+        until_waiting(&fleet, unlisted, "list its running machines in `JOIN`").await;
+    }
+    let health = until_health(&fleet, &[unlisted], "an answer", |_| true).await;
+    assert!(!health[0]["bootstrap"].to_string().contains("backup store"), "{health:?}");
+
     fleet.start(&LISTED);
     for node in LISTED {
         until_waiting(&fleet, node, &format!("quorate restore {} --latest --node --rejoin", store.path().display())).await;
