@@ -148,7 +148,12 @@ pub async fn roll_back(site: &Site) {
 
         site.hosts().filter(|other| is_careless || *other == host).for_each(|host| site.start(host));
         let runs = async || site.cluster.position(host).is_some_and(|server| server.cluster == restored.cluster_id);
-        if site.until("the restored server runs", runs).await.is_ok() || !is_careless {
+        if site.until("the restored server runs", runs).await.is_ok() {
+            return;
+        }
+        if !is_careless {
+            // The server may still watch the backup store, which takes longer than one wait.
+            let _ = site.until("the restored server runs", runs).await;
             return;
         }
         site.count("abandoned rollbacks");
