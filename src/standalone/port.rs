@@ -240,7 +240,12 @@ impl Port {
 
     /// Closes the port of a process without data like those of the members, because it could rebuild their cluster from backups.
     pub(super) fn follow(&self, answers: &[Answer], connector: &ChannelConnector) {
-        let members = || answers.iter().filter(|answer| matches!(answer.state, Ok(State::Running(_) | State::Starting(_))));
+        // A wiped process is briefly starting and open, so that answer does not count.
+        let is_member = |answer: &&Answer| match &answer.state {
+            Ok(State::Starting(starting)) => starting.is_held || answer.details.is_closed,
+            state => matches!(state, Ok(State::Running(_))),
+        };
+        let members = || answers.iter().filter(is_member);
         if members().next().is_some() {
             let closed: Vec<_> = members().filter(|answer| answer.details.is_closed).map(|answer| answer.peer.clone()).collect();
             lock(&self.shared).closed_peers = (!closed.is_empty()).then(|| (closed, connector.clone()));
@@ -256,32 +261,13 @@ impl Port {
 
     async fn serve(&self, request: Request) -> Result<Response, Failure> {
         let member = self.member();
+        self.check_recipient(&request, member.as_deref())?;
         let (admission, is_trusted) = self.check_secrets(&request, member.as_deref()).await;
         let vouches = match &request.forwarded {
             Some(forwarded) => self.secrets().admit(&request.forwarded_url, forwarded, member.as_deref()).await == Admission::Proven,
             None => false,
         };
-        let is_from_operator = is_from_operator(&request);
-        let Request { peer_url, peer_name, member_id, order, profile, caller_urls, token, token_digest, .. } = request;
-
-        // Refuse a call that was meant for another process, as when a cached name points to a reused address. The dialed URL must be in
-        // this process's settings, or be this member's URL in the membership.
-        let is_member_there = |member: &Member| {
-            membership_of(member).iter().any(|peer| peer.id == member.identity.member_id && peer.peer_urls.contains(&peer_url))
-        };
-        if !self.peer_urls.contains(&peer_url) && !member.as_deref().is_some_and(is_member_there) {
-            let own = self.peer_urls.first().map_or("", String::as_str);
-            return Err(Failure::Other(format!("{peer_url} leads to the member with the peer URL {own}")));
-        }
-
-        // Only an operator's command sends the token itself.
-        if (is_from_operator || token.is_some()) && token.as_ref() != Some(&self.token) {
-            return Err(Failure::OtherToken);
-        }
-        // The profile of a member that sends no digest of its token would be misread.
-        if profile.is_some() && token_digest == 0 {
-            return Err(TooOld::unnamed("the caller").into());
-        }
+        let Request { peer_name, member_id, order, profile, caller_urls, token_digest, .. } = request;
 
         if !is_trusted && order.as_ref().is_some_and(|order| !self.is_open_to_all(order, member.as_deref())) {
             return Err(Failure::NoSecret);
@@ -375,6 +361,29 @@ impl Port {
             is_closed: admission != Admission::Open,
             vouches,
         })
+    }
+
+    /// Refuses a call that was meant for another process or deployment, as when a cached name points to a reused address.
+    fn check_recipient(&self, request: &Request, member: Option<&Member>) -> Result<(), Failure> {
+        let Request { peer_url, token, .. } = request;
+        // The dialed URL must be in this process's settings, or be this member's URL in the membership.
+        let is_member_there = |member: &Member| {
+            membership_of(member).iter().any(|peer| peer.id == member.identity.member_id && peer.peer_urls.contains(peer_url))
+        };
+        if !self.peer_urls.contains(peer_url) && !member.is_some_and(is_member_there) {
+            let own = self.peer_urls.first().map_or("", String::as_str);
+            return Err(Failure::Other(format!("{peer_url} leads to the member with the peer URL {own}")));
+        }
+
+        // Only an operator's command sends the token itself.
+        if (is_from_operator(request) || token.is_some()) && token.as_ref() != Some(&self.token) {
+            return Err(Failure::OtherToken);
+        }
+        // The profile of a member that sends no digest of its token would be misread.
+        if request.profile.is_some() && request.token_digest == 0 {
+            return Err(TooOld::unnamed("the caller").into());
+        }
+        Ok(())
     }
 
     /// Returns the verdict of this process's own secrets, and whether the caller is trusted. A process without data may share no secret
@@ -565,5 +574,25 @@ mod tests {
         call(shrink(), Some(config.initial_cluster_token.clone())).await.unwrap();
         call(Some(Order::Reserve(Default::default())), None).await.unwrap();
         call(None, None).await.unwrap();
+    }
+
+    #[test]
+    fn only_a_member_with_data_reopens_the_port_of_an_empty_process() {
+        let config = Config::default();
+        let port = Port::new(&config, &StandaloneOptions::default());
+        let connector = ChannelConnector::for_peers(None, config.member_address());
+        let is_closed_after = |state, is_closed| {
+            let response = Response { state: Some(state), is_closed, protocol: PROTOCOL, ..Response::default() };
+            port.follow(&[Answer::new(&Peer::default(), Ok(response))], &connector);
+            lock(&port.shared).closed_peers.is_some()
+        };
+        let starting = |is_held| State::Starting(Starting { is_held });
+
+        assert!(is_closed_after(State::Running(Running::default()), true));
+        assert!(is_closed_after(starting(false), false));
+        assert!(is_closed_after(State::Empty(Empty::default()), false));
+        assert!(!is_closed_after(starting(true), false));
+        assert!(is_closed_after(starting(false), true));
+        assert!(!is_closed_after(State::Running(Running::default()), false));
     }
 }
