@@ -146,6 +146,8 @@ pub use self::backups::restore::{RestoredNode, restore};
 pub use self::bootstrap::paxos::{MembershipChange, Role};
 pub use self::bootstrap::token::Token;
 pub use self::config::{Backend, CLIENT_PORT, EmbedConfig, PEER_PORT, Servers, TlsMode};
+#[cfg(feature = "cli")]
+pub(crate) use self::lifecycle::health_url;
 #[cfg(feature = "simulation")]
 pub(crate) use self::lifecycle::simulated;
 pub use self::node::Node;

@@ -16,7 +16,7 @@ use crate::cli::{AccessFlags, ClusterSource};
 use crate::client::{Client, Destination, RemoteOptions, Secret};
 use crate::config::Url;
 use crate::embed::admin::Admin;
-use crate::embed::{Backend, EmbedConfig};
+use crate::embed::{Backend, EmbedConfig, health_url};
 use crate::error::{Error, Result};
 
 /// How long members and nodes have to report their status. This is longer than their own timeout for a dead server, and still lets the
@@ -40,7 +40,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Config` for an invalid setting; `Format` or `Corrupt` for a directory that lists no servers.
-    pub fn find(source: &ClusterSource) -> Result<Cluster> {
+    pub async fn find(source: &ClusterSource) -> Result<Cluster> {
         let mut cluster = Cluster { endpoints: Vec::new(), options: RemoteOptions::default(), admin: None, is_health_port: false };
         match source {
             ClusterSource::Endpoints { urls, tls } => {
@@ -52,7 +52,7 @@ impl Cluster {
                 let config = EmbedConfig::for_command(data_dir.as_deref())?;
                 config.log_warnings();
                 if config.backend == Backend::Etcd {
-                    cluster.endpoints.extend(config.health_url());
+                    cluster.endpoints.extend(health_url(&config).await);
                     cluster.is_health_port = true;
                 } else {
                     cluster.endpoints.clone_from(endpoints);

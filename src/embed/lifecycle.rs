@@ -63,6 +63,8 @@ use crate::storage::mounts::{self, DiskWait};
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
+#[cfg(feature = "cli")]
+pub(crate) use self::advertise::health_url;
 use self::outputs::Outputs;
 pub(super) use self::outputs::RunningNode;
 use self::parts::NodeParts;

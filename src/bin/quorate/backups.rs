@@ -113,7 +113,6 @@ fn list(dir: PathBuf, key_file: Option<PathBuf>, verify: bool, json: bool) -> Co
 }
 
 fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<PathBuf>) -> CommandOutcome {
-    let cluster = Cluster::find(source)?;
     let mut config = store_config(dir, key_file);
     config.keep = keep;
     // A variable that is set but has yielded no key file can only be empty.
@@ -127,7 +126,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
     let made = with_progress("saving", |progress| {
         config.progress = progress;
         super::block_on(async {
-            let backups = Backups::of(cluster.client().await?, config)?;
+            let backups = Backups::of(Cluster::find(source).await?.client().await?, config)?;
             let made = backups.back_up().await;
             backups.shutdown().await;
             made

@@ -10,16 +10,16 @@ use super::output::table;
 
 pub fn usage(command: &UsageCommand) -> ExitCode {
     print(async {
-        let report =
-            UsageReport::fetch(&Cluster::find(&command.cluster)?.with_access(&command.access), &command.prefix, command.depth).await?;
+        let cluster = Cluster::find(&command.cluster).await?.with_access(&command.access);
+        let report = UsageReport::fetch(&cluster, &command.prefix, command.depth).await?;
         Ok(if command.json { report.to_json().to_string() } else { usage_text(&report) })
     })
 }
 
 pub fn top(command: &TopCommand) -> ExitCode {
     print(async {
-        let report =
-            TopReport::fetch(&Cluster::find(&command.cluster)?.with_access(&command.access), command.duration, command.depth).await?;
+        let cluster = Cluster::find(&command.cluster).await?.with_access(&command.access);
+        let report = TopReport::fetch(&cluster, command.duration, command.depth).await?;
         Ok(if command.json { report.to_json().to_string() } else { top_text(&report) })
     })
 }

@@ -29,7 +29,7 @@ pub fn run(command: NodeCommand) -> ExitCode {
     }
     // With both fields empty, the environment variables of an embedded node, such as `JOIN`, locate the cluster.
     let source = ClusterSource::Nodes { data_dir: None, endpoints: Vec::new() };
-    run_command(async { Ok(execute_and_explain(command, &Cluster::find(&source)?).await) })
+    run_command(async { Ok(execute_and_explain(command, &Cluster::find(&source).await?).await) })
 }
 
 /// The status page's description of a lost quorum; `None` if the cluster has a quorum, or reports no status.

@@ -11,7 +11,7 @@ use super::output::{as_columns, complain, print_result, table};
 const EXIT_NO_ANSWER: u8 = 2;
 
 pub fn run(command: &StatusCommand) -> ExitCode {
-    let (text, code) = match super::block_on(async { Cluster::find(&command.cluster)?.status().await }) {
+    let (text, code) = match super::block_on(async { Cluster::find(&command.cluster).await?.status().await }) {
         Ok(status) => {
             let text = if command.json { format!("{}\n", status.as_json()) } else { as_text(&status) };
             (text, if status.is_healthy() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

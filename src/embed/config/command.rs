@@ -1,11 +1,9 @@
 //! The configuration with which a command of the binary reaches the nodes.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use super::{Backend, EmbedConfig, TlsMode};
-use crate::config::{Url, source_ip};
-use crate::embed::bootstrap::client::{host_port, is_tls, node_url};
+use crate::embed::bootstrap::client::{host_port, is_tls};
 use crate::embed::bootstrap::state_file;
 use crate::error::{Error, Result};
 use crate::storage::kind::DirKind;
@@ -62,15 +60,5 @@ impl EmbedConfig {
         // A command bootstraps nothing, so KV_SERVERS need not fit this list.
         self.servers = super::Servers::One;
         Ok(())
-    }
-
-    /// The URL at which this machine reaches the health port of a node with this configuration; `None` if no such port is set.
-    pub(crate) fn health_url(&self) -> Option<Url> {
-        let to_etcd = || {
-            let resolved = self.etcd_addresses().into_iter().filter_map(|name| name.to_socket_addrs().ok());
-            resolved.flatten().filter_map(source_ip).min_by_key(IpAddr::is_loopback)
-        };
-        let ip = self.listening_ip().ok().or_else(to_etcd).filter(|ip| !ip.is_unspecified()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        node_url(&SocketAddr::new(ip, self.health_port?).to_string(), false).parse().ok()
     }
 }

@@ -411,16 +411,17 @@ fn oversized_token_file_is_refused_and_not_truncated() {
 }
 
 #[cfg(feature = "cli")]
-#[test]
-fn command_finds_the_health_port_where_the_node_listens() {
-    let url = |more: &[(&str, &str)]| {
-        let config = from(&[&[("KV_BACKEND", "etcd"), ("KV_ADDR", "e")], more].concat()).unwrap();
-        config.health_url().map(|url| url.to_string())
+#[tokio::test]
+async fn command_finds_the_health_port_where_the_node_listens() {
+    let url = async |more: &[(&str, &str)]| {
+        let config = from(&[&[("KV_BACKEND", "etcd"), ("KV_ADDR", "127.0.0.1")], more].concat()).unwrap();
+        crate::embed::health_url(&config).await.map(|url| url.to_string())
     };
     let port = ("KV_HEALTH_PORT", "8");
-    assert_eq!(url(&[]), None);
-    assert_eq!(url(&[port, ("KV_LISTEN_IP", "0.0.0.0")]).unwrap(), "http://127.0.0.1:8");
-    assert_eq!(url(&[port, ("ADVERTISE_IP", "127.0.0.2")]).unwrap(), "http://127.0.0.2:8");
+    assert_eq!(url(&[]).await, None);
+    assert_eq!(url(&[port]).await.unwrap(), "http://127.0.0.1:8");
+    assert_eq!(url(&[port, ("KV_LISTEN_IP", "0.0.0.0")]).await.unwrap(), "http://127.0.0.1:8");
+    assert_eq!(url(&[port, ("ADVERTISE_IP", "127.0.0.2")]).await.unwrap(), "http://127.0.0.2:8");
 }
 
 #[test]

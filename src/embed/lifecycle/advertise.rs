@@ -98,6 +98,15 @@ pub(super) async fn listening_ip_with_etcd(config: &EmbedConfig) -> IpAddr {
     }
 }
 
+/// The URL at which this machine reaches the health port of a client of an external etcd; `None` if no such port is set.
+#[cfg(feature = "cli")]
+pub(crate) async fn health_url(config: &EmbedConfig) -> Option<Url> {
+    let port = config.health_port?;
+    let ip = listening_ip_with_etcd(config).await;
+    let ip = if ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { ip };
+    format!("http://{}", SocketAddr::new(ip, port)).parse().ok()
+}
+
 /// Checks that this machine has the address that the node is to listen on.
 ///
 /// # Errors
