@@ -173,7 +173,7 @@ pub struct Config {
     pub(crate) is_auto: bool,
     /// The highest revision in the backup store, for `force_new_cluster`; 0 if unknown.
     pub(crate) stored_revision: i64,
-    /// The key that is derived from the root password in the settings, for fetching a new state.
+    /// The key that is derived from the root password in the settings.
     pub(crate) password_key: Option<Password>,
     /// Reject membership changes that could lose the quorum. Default: true.
     pub strict_reconfig_check: bool,

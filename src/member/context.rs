@@ -30,6 +30,7 @@ use super::leadership::LeaderTracker;
 use super::node_controls::NodeControls;
 use crate::config::{AutoCompaction, Budget};
 use crate::error::{ApplyError, Error, Outage, Result};
+use crate::net::peer::PeerKey;
 use crate::proto::Divergence;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
@@ -86,6 +87,8 @@ pub(crate) struct UserOptions {
 pub(crate) struct MemberOptions {
     /// The initial value of [`NodeControls::divergence`]: set if this cluster is known to have diverged from a rival cluster.
     pub divergence: Option<Divergence>,
+    /// The key that is derived from the root password in the settings.
+    pub password_key: Option<PeerKey>,
     pub budget: Budget,
     /// Puts are rejected when more bytes than this are in use. `None` disables the quota.
     pub quota_bytes: Option<u64>,
@@ -214,6 +217,9 @@ impl MemberContext {
         let quarantined = AtomicBool::new(false);
         let controls = NodeControls::default();
         controls.set_divergence(options.divergence.clone());
+        if let Some(key) = options.password_key.clone() {
+            controls.set_password_key(key, None);
+        }
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
 

@@ -332,6 +332,7 @@ impl OpenMember {
 
         let options = MemberOptions {
             divergence: config.divergence.clone(),
+            password_key: config.password_key.as_ref().map(Into::into),
             budget: config.budget(),
             quota_bytes: config.quota(),
             max_request_bytes: config.max_request_bytes,

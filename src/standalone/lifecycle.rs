@@ -26,6 +26,7 @@ use super::directory::{self, Content};
 use super::meeting::{self, OldSuccessors, Visitor};
 use super::peers::{Answer, Caller, listed};
 use super::port::{Phase, Port, describe, membership_of};
+use super::secrets::without_store;
 use super::{first_start, restore, root_password};
 use crate::backup::{Backups, Finding, StoreReader, StoreSurvey, backups_exist, restore_on_members};
 use crate::config::{ClusterState, Config, Password, StandaloneOptions};
@@ -200,10 +201,8 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Publishes why the member does not serve. Returns whether the reason is new.
     fn show(&self, reason: &str) -> bool {
         // The health checks need no login, so with a password only the log names the backup store.
-        let location = self.options.backup.dir.to_string_lossy();
-        let location = location.split('?').next().unwrap_or_default().trim_end_matches('/');
-        let is_hidden = self.options.has_root_password() && location.contains('/');
-        self.machine.show(&if is_hidden { reason.replace(location, "STORE") } else { reason.to_owned() });
+        let store = self.options.backups().filter(|_| self.options.has_root_password());
+        self.machine.show(&store.map_or_else(|| reason.to_owned(), |store| without_store(reason, &store.dir)));
         self.port.set_reason(reason)
     }
 
@@ -561,9 +560,6 @@ impl<M: Machine> Lifecycle<'_, M> {
         if let Some(arbiter) = &arbiter {
             arbiter.attach(&member);
             member.controls().set_listed_members(listed(self.config).len());
-        }
-        if let Some(key) = &self.port.secrets().password_key {
-            member.controls().set_password_key(key.into(), None);
         }
         self.port.enter(Phase::Running(member.clone()));
 

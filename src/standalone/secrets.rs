@@ -3,10 +3,11 @@
 //! A port is *closed* if its directory has a peer key, or its settings have a root password. It then tells a caller without a secret only
 //! its state and its members, and lets it join only at a URL that it knows already.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::directory;
-use crate::config::{Config, Password};
+use crate::config::{BackupLocation, Config, Password};
 use crate::error::Result;
 use crate::member::Member;
 use crate::net::peer::PeerKeys;
@@ -28,6 +29,29 @@ pub(super) struct Secrets {
     pub password: Option<Password>,
     /// Derived from the password.
     pub password_key: Option<Password>,
+}
+
+/// Removes the location of the backup store from a text for callers without a login.
+pub(super) fn without_store(text: &str, store: &Path) -> String {
+    match BackupLocation::parse_text(store) {
+        Ok(BackupLocation::ObjectStore(url)) => {
+            let mut shown = String::new();
+            for word in text.replace(&url, "STORE").split_inclusive(' ') {
+                shown += word;
+                // The store's own error follows, which spells the location in other ways.
+                if word.contains("STORE") && word.ends_with(": ") {
+                    shown += "see the log";
+                    break;
+                }
+            }
+            shown
+        }
+        // A bare name tells nothing, and may be an ordinary word.
+        Ok(BackupLocation::Directory(dir)) if dir.components().count() > 1 => {
+            text.replace(dir.to_string_lossy().trim_end_matches('/'), "STORE")
+        }
+        _ => text.to_owned(),
+    }
 }
 
 impl Secrets {
@@ -68,5 +92,23 @@ impl Secrets {
             Some(member) if member.users.check_password(ROOT, &credentials.root_password).await.is_ok() => Admission::Proven,
             _ => Admission::Unproven,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_is_hidden_with_its_errors() {
+        let shown = |text, store| without_store(text, Path::new(store));
+        let error = "failed to list s3://bucket/a b/continuous: Error performing GET http://minio/bucket?prefix=a+b";
+        assert_eq!(shown(error, "s3://bucket/a b/"), "failed to list STORE/continuous: see the log");
+        assert_eq!(shown("failed to read /my disk/a: no such file", "file:///my%20disk"), "failed to read STORE/a: no such file");
+        assert_eq!(
+            shown("run `quorate restore s3://b --latest`: it is safe", "s3://b"),
+            "run `quorate restore STORE --latest`: it is safe"
+        );
+        assert_eq!(shown("move the backups away", "backups"), "move the backups away");
     }
 }
