@@ -52,7 +52,7 @@ const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
 const PEER: &str = "quorate.peer.Peer";
 
 /// Invokes the macro `$then!` with the list of the gRPC service's methods. In `Name => part.method`, `part` is the field of `Member` whose
-/// `method` handles the call.
+/// `method` handles the call. `Members` is not in the list, because its unary form is open to all.
 macro_rules! peer_methods {
     ($then:ident) => {
         $then! {
@@ -66,7 +66,6 @@ macro_rules! peer_methods {
             InstallSnapshot => snapshot_receiver.install,
             TransferLeader => raft_service.transfer_leader,
             Change => membership.serve_change,
-            Members => membership.serve_members,
             Hash => corruption.serve,
             GetSnapshot => snapshot_server.get,
         }
@@ -111,15 +110,10 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
         ($($name:ident => $part:ident.$method:ident,)*) => {
             router$(.unary(PEER, stringify!($name), member, |member: Arc<Member>, call, request| async move {
                 let peer = received(&member, &call.headers, &request);
-                let response = member.$part.$method(request).await?;
-                if let Some(peer) = &peer {
-                    peer.sent_bytes.add(response.encoded_len() as u64);
-                }
-                Ok::<_, Error>(response)
+                Ok::<_, Error>(sent(peer, member.$part.$method(request).await?))
             }))*
         };
     }
-    // The second `Members` replaces the first.
     let router = peer_methods!(add_methods).unary(PEER, "Members", member, serve_members);
     match bootstrap {
         Some(handler) => add_bootstrap(router, handler),
@@ -131,9 +125,7 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
 async fn serve_members(member: Arc<Member>, call: CallInfo, request: MembersRequest) -> Result<MembersResponse, Error> {
     if call.caller.is_host {
         let peer = received(&member, &call.headers, &request);
-        let response = member.membership.serve_members(request).await?;
-        peer.inspect(|peer| peer.sent_bytes.add(response.encoded_len() as u64));
-        return Ok(response);
+        return Ok(sent(peer, member.membership.serve_members(request).await?));
     }
     let response = member.membership.serve_members(MembersRequest { newest: request.newest, ..MembersRequest::default() }).await?;
     Ok(MembersResponse { condition: None, ..response })
@@ -171,6 +163,12 @@ fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Opt
     let peer = member.counters().peers.get(record_call(member, headers)?)?;
     peer.received_bytes.add(request.encoded_len() as u64);
     Some(peer)
+}
+
+/// Counts the response to a request that [`received`] has counted.
+fn sent<T: Message>(peer: Option<Arc<PeerMetrics>>, response: T) -> T {
+    peer.inspect(|peer| peer.sent_bytes.add(response.encoded_len() as u64));
+    response
 }
 
 /// Records the arrival of a unary call on this member's link to the sender. The link uses the time of the last call to detect that the
@@ -276,6 +274,7 @@ fn dispatch(member: Arc<Member>, method: Method, request: Bytes) -> BoxFuture<'s
         ($($name:ident => $part:ident.$method:ident,)*) => {
             match method {
                 $(Method::$name => call!($part.$method),)*
+                Method::Members => call!(membership.serve_members),
                 Method::Heartbeat => call!(raft_service.heartbeat),
             }
         };
