@@ -29,6 +29,7 @@ jobs:
       matrix:
         stages:
           - faults
+          - heavy
           - supervised defaults
           - availability maintenance
           - shortages
