@@ -213,7 +213,7 @@ class Drill:
                 disk.rename(node.directory)
                 node.start()
                 until(f"{node.name} has diverged", node.has_diverged)
-            read_all(self.servers[0])
+            until("the disks' cluster has a leader", lambda: all(node.metric("etcd_server_has_leader") for node in self.servers))
             self.random.choice(self.servers).command(*RECOVER)
 
         assert self.settle() == cluster, "the disks' cluster was replaced"
