@@ -143,6 +143,8 @@ impl Etcd {
 
         for &host in hosts {
             fleet.set(host, "KV_ADDR", &endpoints);
+            // Behind a sidecar, the health port would listen on loopback.
+            fleet.set(host, "KV_LISTEN_IP", &fleet.address(host).to_string());
             for (name, file) in [("CA", &self.pki.ca_file), ("CLIENT_CERT", &self.pki.client.0), ("CLIENT_KEY", &self.pki.client.1)] {
                 fleet.set(host, &format!("TLS_ETCD_{name}"), if endpoints.starts_with("https") { file.to_str().unwrap() } else { "" });
             }
